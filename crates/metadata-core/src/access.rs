@@ -126,13 +126,13 @@ pub(crate) struct Lists {
 pub(crate) fn lists(
     tables: &impl Tables,
     principal_id: PrincipalId,
-    place: &Location,
+    location: &Location,
     include: impl Fn(&InodeId) -> bool,
 ) -> Result<Lists, TableError> {
-    let mut lists = Vec::with_capacity(place.vaults.len());
+    let mut lists = Vec::with_capacity(location.vaults.len());
     let mut is_truncated = false;
-    for vault in &place.vaults {
-        if *vault == place.home
+    for vault in &location.vaults {
+        if *vault == location.home
             && let Some(row) = unshared_home(tables, vault)?
         {
             lists.push(AccessList::of_home(*vault, &row.leaf));
@@ -181,28 +181,28 @@ pub(crate) struct Reader {
 pub(crate) fn reader(
     tables: &impl Tables,
     principal_id: PrincipalId,
-    place: &Location,
+    location: &Location,
     now: LogTime,
 ) -> Result<Option<Reader>, TableError> {
-    Readers::at(place).find(tables, principal_id, now)
+    Readers::at(location).find(tables, principal_id, now)
 }
 
 /// Computes the read access of several users to one path, loading common rows only once.
 pub(crate) struct Readers<'a> {
     place: &'a Location,
     /// For the item and each ancestor, when it began to inherit its parent's access lists. Loaded lazily.
-    arrivals: Vec<Arrival>,
+    inheritance_starts: Vec<InheritanceStart>,
 }
 
 /// When an item began to inherit its ancestors' access lists, and which existing readers kept access to its history.
-struct Arrival {
+struct InheritanceStart {
     sequence: u64,
     continuity: Option<Continuity>,
 }
 
 impl<'a> Readers<'a> {
-    pub(crate) const fn at(place: &'a Location) -> Self {
-        Self { place, arrivals: Vec::new() }
+    pub(crate) const fn at(location: &'a Location) -> Self {
+        Self { place: location, inheritance_starts: Vec::new() }
     }
 
     /// The read access of `principal_id` under the current access lists, if any.
@@ -212,30 +212,30 @@ impl<'a> Readers<'a> {
         principal_id: PrincipalId,
         now: LogTime,
     ) -> Result<Option<Reader>, TableError> {
-        let place = self.place;
-        let Lists { lists, .. } = lists(tables, principal_id, place, |_| true)?;
+        let location = self.place;
+        let Lists { lists, .. } = lists(tables, principal_id, location, |_| true)?;
         let grants = access(principal_id, &lists, now);
         let Some(role) = highest_role(&grants) else { return Ok(None) };
-        let administers = |grant: &Grant| grant.vault == place.home && grant.role == Role::Admin;
-        if grants.iter().any(administers) || owner(tables, &place.home)? == Some(principal_id) {
+        let administers = |grant: &Grant| grant.vault == location.home && grant.role == Role::Admin;
+        if grants.iter().any(administers) || owner(tables, &location.home)? == Some(principal_id) {
             return Ok(Some(Reader { role, since: 0 }));
         }
-        if self.arrivals.is_empty() {
-            let arrivals = place.levels.iter().map(|level| Arrival::of(tables, &level.inode));
-            self.arrivals = arrivals.collect::<Result<_, _>>()?;
+        if self.inheritance_starts.is_empty() {
+            let starts = location.levels.iter().map(|level| InheritanceStart::of(tables, &level.inode));
+            self.inheritance_starts = starts.collect::<Result<_, _>>()?;
         }
         let mut since = u64::MAX;
-        for (Level { inode, .. }, arrival) in place.levels.iter().zip(&self.arrivals).rev() {
+        for (Level { inode, .. }, start) in location.levels.iter().zip(&self.inheritance_starts).rev() {
             let is_granted = grants.iter().any(|grant| grant.vault == *inode);
             let listed =
                 if is_granted { listed_since(tables, principal_id, inode, now)? } else { u64::MAX };
-            since = arrival.visible_since(principal_id, since, listed);
+            since = start.visible_since(principal_id, since, listed);
         }
         Ok(Some(Reader { role, since }))
     }
 }
 
-impl Arrival {
+impl InheritanceStart {
     fn of(tables: &impl Tables, inode: &InodeId) -> Result<Self, TableError> {
         let adopted: Option<u64> = load(tables, Table::Adopted, inode.as_bytes())?;
         let inherits_since = shared_vault(tables, inode)?.map(|vault| vault.inherits_since);
@@ -272,8 +272,8 @@ fn listed_since(
     let listed = |principal: &PrincipalId| -> Result<Option<AccessRow>, TableError> {
         load(tables, Table::Access, &access_key(principal, vault))
     };
-    let own = listed(&principal_id)?.filter(|row| is_unexpired(row.until));
-    let mut since = own.map(|row| row.since.sequence);
+    let direct_grant = listed(&principal_id)?.filter(|row| is_unexpired(row.until));
+    let mut since = direct_grant.map(|row| row.since.sequence);
     let groups = shared_vault(tables, vault)?.map_or_else(Vec::new, |state| state.groups);
     for group in groups.iter().filter(|group| is_unexpired(group.until)) {
         if let (Some(joined), Some(row)) =
@@ -290,17 +290,17 @@ fn listed_since(
 /// unshared home.
 pub(crate) fn parent_of(
     tables: &impl Tables,
-    place: &Location,
+    location: &Location,
     restricted: bool,
 ) -> Result<Option<(InodeId, u32)>, TableError> {
-    let Some(above) = place.vaults.get(1).filter(|_| !restricted) else { return Ok(None) };
-    Ok(shared_vault(tables, above)?.map(|state| (*above, state.epoch)))
+    let Some(enclosing) = location.vaults.get(1).filter(|_| !restricted) else { return Ok(None) };
+    Ok(shared_vault(tables, enclosing)?.map(|state| (*enclosing, state.epoch)))
 }
 
 /// Whether the nearest vault's root key is unknown to every revoked user.
 pub(crate) fn is_root_key_current(
     tables: &impl Tables,
-    place: &Location,
+    location: &Location,
     state: &VaultState,
     now: LogTime,
 ) -> Result<bool, TableError> {
@@ -312,19 +312,19 @@ pub(crate) fn is_root_key_current(
         }
     }
     Ok(state.next_until.is_none_or(|until| until > now)
-        && state.parent == parent_of(tables, place, state.restricted)?)
+        && state.parent == parent_of(tables, location, state.restricted)?)
 }
 
 /// The key generation at a location, or `None` if any key on the path from its vault is wrapped with an outdated key.
 pub(crate) fn generation_at(
     tables: &impl Tables,
-    place: &Location,
+    location: &Location,
     epoch: u32,
 ) -> Result<Option<u32>, TableError> {
-    let (mut own, mut wrapping_generation) = (None, None);
-    for level in &place.levels {
+    let (mut item_generation, mut wrapping_generation) = (None, None);
+    for level in &location.levels {
         let (generation, next) = match &level.name {
-            Some(name) if place.vaults.first() != Some(&level.inode) => {
+            Some(name) if location.vaults.first() != Some(&level.inode) => {
                 let row: Option<Row<EntryLeaf>> = load(tables, Table::Entries, &entry_key(name))?;
                 // The name may have been reused for another inode.
                 let Some(row) = row.filter(|row| row.leaf.inode == level.inode) else {
@@ -338,13 +338,13 @@ pub(crate) fn generation_at(
         {
             return Ok(None);
         }
-        own = own.or(Some(generation));
+        item_generation = item_generation.or(Some(generation));
         wrapping_generation = next;
         if next.is_none() {
             break;
         }
     }
-    Ok(own)
+    Ok(item_generation)
 }
 
 /// The generation of an inode's key, whether or not the inode is linked.

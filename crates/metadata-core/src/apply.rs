@@ -168,8 +168,8 @@ fn apply_bundle<T: Tables>(
             }));
         }
     };
-    let repeat = stored_result_key(&header.principal, &header.request);
-    if let Some(StoredResult { outcomes, revision }) = load(tables, Table::Repeats, &repeat)? {
+    let result_key = stored_result_key(&header.principal, &header.request);
+    if let Some(StoredResult { outcomes, revision }) = load(tables, Table::Repeats, &result_key)? {
         return Ok(Reply::Bundle { outcomes, revision, repeated: true });
     }
     let time = load(tables, Table::Meta, meta::TIME)?.unwrap_or(LogTime::ZERO);
@@ -213,24 +213,24 @@ fn apply_bundle<T: Tables>(
     let mut frontier: Frontier = load(tables, Table::Meta, meta::FRONTIER)?.unwrap_or_default();
     let sequence = frontier.size();
     let mut outcomes = Outcomes::with_capacity(bundle.ops.len());
-    let mut unmet: Option<Rejection> = None;
+    let mut failed_precondition: Option<Rejection> = None;
     for (index, op) in (0u16..).zip(&bundle.ops) {
-        let at = OpRef { sequence, index };
+        let op_ref = OpRef { sequence, index };
         let is_requirement = matches!(op, Op::Require { .. });
-        if let Some(rejection) = unmet.take() {
-            unmet = is_requirement.then(|| rejection.clone());
+        if let Some(rejection) = failed_precondition.take() {
+            failed_precondition = is_requirement.then(|| rejection.clone());
             outcomes.push(Err(rejection));
             continue;
         }
         let mut attempt = Overlay::new(&*tables);
-        match ops::apply(&mut attempt, &context, at, op) {
+        match ops::apply(&mut attempt, &context, op_ref, op) {
             Ok(charged_bytes) => {
                 let changes = attempt.into_changes();
                 tables.merge(changes);
                 outcomes.push(Ok(Outcome { charged_bytes }));
             }
             Err(OpError::Refused(rejection)) => {
-                unmet = is_requirement.then(|| rejection.clone());
+                failed_precondition = is_requirement.then(|| rejection.clone());
                 outcomes.push(Err(rejection));
             }
             Err(OpError::Store(error)) => return Err(error),
@@ -256,9 +256,9 @@ fn apply_bundle<T: Tables>(
     };
     append(tables, &mut frontier, time, body);
     let revision = frontier.size();
-    let kept = StoredResult { outcomes: outcomes.clone(), revision };
-    tables.put(Table::Repeats, &repeat, encode(&kept));
-    let by_time = [header.not_after.unix_ms().to_be_bytes().as_slice(), &repeat].concat();
+    let stored_result = StoredResult { outcomes: outcomes.clone(), revision };
+    tables.put(Table::Repeats, &result_key, encode(&stored_result));
+    let by_time = [header.not_after.unix_ms().to_be_bytes().as_slice(), &result_key].concat();
     tables.put(Table::RepeatsByTime, &by_time, Vec::new());
     remove_expired_results(tables, current, time)?;
     Ok(Reply::Bundle { outcomes, revision, repeated: false })
@@ -271,8 +271,8 @@ fn remove_expired_results<T: Tables>(
     current: u32,
     time: LogTime,
 ) -> Result<(), TableError> {
-    let kept_ms = if current >= CORE_VERSION_HISTORY { RESULT_RETENTION_MS } else { 0 };
-    let end = time.unix_ms().saturating_sub(kept_ms).to_be_bytes();
+    let retention_ms = if current >= CORE_VERSION_HISTORY { RESULT_RETENTION_MS } else { 0 };
+    let end = time.unix_ms().saturating_sub(retention_ms).to_be_bytes();
     for (key, _) in tables.scan(Table::RepeatsByTime, &[], &end, EXPIRED_RESULTS_PER_BUNDLE)? {
         tables.delete(Table::RepeatsByTime, &key);
         tables.delete(Table::Repeats, &key[8..]);

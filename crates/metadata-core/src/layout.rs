@@ -36,12 +36,12 @@ fn spread(nodes: &[&StorageNode], replicas: usize, partitions: usize) -> Vec<Vec
         let mut row: Vec<usize> = Vec::with_capacity(replicas);
         for _ in 0..replicas {
             // Pick the least loaded node by weight, preferring a zone without a replica.
-            let zone_used = |at: usize| row.iter().any(|used| zones[*used] == zones[at]);
-            let best = (0..nodes.len()).filter(|at| !row.contains(at)).min_by(|left, right| {
+            let zone_used = |index: usize| row.iter().any(|used| zones[*used] == zones[index]);
+            let best = (0..nodes.len()).filter(|index| !row.contains(index)).min_by(|left, right| {
                 // Compare load/weight by cross-multiplying.
                 let left_load = u128::from(load[*left]) * u128::from(nodes[*right].weight);
                 let right_load = u128::from(load[*right]) * u128::from(nodes[*left].weight);
-                let tie_break = |at: usize| moves::tie_break(partition, at);
+                let tie_break = |index: usize| moves::tie_break(partition, index);
                 (zone_used(*left), left_load)
                     .cmp(&(zone_used(*right), right_load))
                     .then_with(|| tie_break(*left).cmp(&tie_break(*right)))
@@ -80,14 +80,14 @@ pub fn next(current: &Layout, nodes: &[StorageNode]) -> Result<Layout, LayoutErr
     nodes.sort_by_key(|node| node.id);
     let replicas = nodes.len().min(usize::from(REPLICAS));
     let ids: Vec<NodeId> = nodes.iter().map(|node| node.id).collect();
-    let kept: Vec<Vec<usize>> = current
+    let current_holders: Vec<Vec<usize>> = current
         .partitions()
         .map(|partition| {
             let holders = current.holders(partition);
             holders.filter_map(|holder| ids.binary_search(&holder).ok()).collect()
         })
         .collect();
-    let rows = moves::plan(&nodes, replicas, kept);
+    let rows = moves::plan(&nodes, replicas, current_holders);
     let version = current.version().saturating_add(1);
     layout_of(version, current.partition_bits(), replicas, ids, rows)
 }

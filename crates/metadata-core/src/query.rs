@@ -92,8 +92,8 @@ pub enum QueryError {
 }
 
 impl From<OpError> for QueryError {
-    fn from(stop: OpError) -> Self {
-        match stop {
+    fn from(op_error: OpError) -> Self {
+        match op_error {
             OpError::Store(error) => Self::Store(error),
             OpError::Refused(Rejection::NotADirectory) => Self::NotADirectory,
             OpError::Refused(Rejection::Denied) => Self::Denied,
@@ -317,21 +317,21 @@ pub fn walk(
     principal: PrincipalId,
     directory: &InodeId,
     tags: &[NameTag],
-    want: &Want,
+    fields: &Want,
 ) -> Result<Vec<FoundEntry>, QueryError> {
     let mut reader = readable(tables, principal, directory)?;
     let mut steps = Vec::with_capacity(tags.len());
-    let mut at = *directory;
+    let mut current = *directory;
     for (number, tag) in tags.iter().enumerate() {
-        let key = EntryKey { directory: at, tag: *tag };
+        let key = EntryKey { directory: current, tag: *tag };
         let Some(row) = current_entry(tables, &key)? else { break };
         let live = row.leaf.state == EntryState::Live;
-        at = row.leaf.inode;
-        let mut want = if number + 1 == tags.len() { *want } else { Want::default() };
+        current = row.leaf.inode;
+        let mut fields = if number + 1 == tags.len() { *fields } else { Want::default() };
         let mut is_hidden = !live;
         if row.leaf.is_vault_root() && live {
-            match readable(tables, principal, &at) {
-                Ok(inside) => reader = inside,
+            match readable(tables, principal, &current) {
+                Ok(vault_reader) => reader = vault_reader,
                 Err(QueryError::Denied) => is_hidden = true,
                 Err(error) => return Err(error),
             }
@@ -339,9 +339,9 @@ pub fn walk(
         // For an item removed before the caller gained access, return only the requested entry.
         let was_removed = row.ended()?.is_some_and(|ended| ended.sequence < reader.since);
         if live && is_hidden || was_removed {
-            want = Want::default();
+            fields = Want::default();
         }
-        let mut step = entry(tables, key, row, &want)?;
+        let mut step = entry(tables, key, row, &fields)?;
         if live && is_hidden {
             // Hide the access list from non-members.
             step.vault = None;
@@ -358,29 +358,29 @@ fn entry(
     tables: &impl Tables,
     key: EntryKey,
     row: Row<EntryLeaf>,
-    want: &Want,
+    fields: &Want,
 ) -> Result<FoundEntry, QueryError> {
     let inode = row.leaf.inode;
     // A moved inode's attributes and content are only readable at its new location.
     let is_moved = matches!(row.leaf.state, EntryState::Moved { .. });
-    let note = row.note()?;
-    let counted = note.other_end.filter(|_| row.leaf.state != EntryState::Live);
-    let before = note.before + counted.map_or(0, |other| other.versions);
+    let entry_history = row.note()?;
+    let start_bound = entry_history.other_end.filter(|_| row.leaf.state != EntryState::Live);
+    let before = entry_history.before + start_bound.map_or(0, |other| other.versions);
     let leaf = row.leaf.clone();
     let mut found_entry =
         FoundEntry::bare(key, &leaf, found(row), before).with_keys(tables, &leaf)?;
     if is_moved {
         return Ok(found_entry);
     }
-    if want.attrs {
+    if fields.attrs {
         let row: Option<Row<AttrsLeaf>> = load(tables, Table::Attrs, inode.as_bytes())?;
         found_entry.attrs = row.map(found);
     }
-    if want.head || want.to_slot > want.from_slot {
+    if fields.head || fields.to_slot > fields.from_slot {
         let row: Option<Row<HeadLeaf>> = load(tables, Table::Heads, inode.as_bytes())?;
         if let Some(row) = row {
             (found_entry.pages, found_entry.chunks) =
-                pages(tables, &inode, &row.leaf, want.from_slot, want.to_slot)?;
+                pages(tables, &inode, &row.leaf, fields.from_slot, fields.to_slot)?;
             found_entry.head = Some(found(row));
         }
     }
@@ -543,7 +543,7 @@ fn previous_version(
         return Ok(None);
     };
     let is_visible =
-        reader.since == 0 || records::version_end(tables, inode, &row)?.at.sequence >= reader.since;
+        reader.since == 0 || records::version_superseded_at(tables, inode, &row)?.at.sequence >= reader.since;
     Ok(is_visible.then_some(row))
 }
 
@@ -569,7 +569,7 @@ pub fn versions(
         if versions.len() >= limit {
             return Ok((versions, Some(before)));
         }
-        if reader.since > 0 && records::version_end(tables, inode, &row)?.at.sequence < reader.since
+        if reader.since > 0 && records::version_superseded_at(tables, inode, &row)?.at.sequence < reader.since
         {
             break;
         }
@@ -595,10 +595,10 @@ pub fn write_home(
     principal: PrincipalId,
     inode: &InodeId,
 ) -> Result<InodeId, QueryError> {
-    let place = locate_live(tables, inode, None)?;
-    let reader = crate::access::reader(tables, principal, &place, log_time(tables)?)?;
+    let location = locate_live(tables, inode, None)?;
+    let reader = crate::access::reader(tables, principal, &location, log_time(tables)?)?;
     match reader {
-        Some(reader) if reader.role >= Role::Writer => Ok(place.home),
+        Some(reader) if reader.role >= Role::Writer => Ok(location.home),
         _ => Err(QueryError::Denied),
     }
 }

@@ -135,9 +135,9 @@ impl Row<EntryLeaf> {
         EntryHistory::decode(&self.second_payload)
     }
 
-    pub(crate) fn with_note(mut self, note: &EntryHistory) -> Self {
-        let is_empty = *note == EntryHistory::default();
-        self.second_payload = if is_empty { Vec::new() } else { encode(note) };
+    pub(crate) fn with_history(mut self, history: &EntryHistory) -> Self {
+        let is_empty = *history == EntryHistory::default();
+        self.second_payload = if is_empty { Vec::new() } else { encode(history) };
         self
     }
 
@@ -349,8 +349,8 @@ impl Layouts {
     /// it.
     pub fn proven(&self, tables: &impl Tables, node: NodeId) -> Result<Option<u64>, TableError> {
         let proof: Option<ShareProof> = load(tables, Table::Proofs, node.as_bytes())?;
-        let of_this = proof.filter(|proof| proof.layout == self.current().version());
-        Ok(of_this.map(|proof| proof.position))
+        let current_proof = proof.filter(|proof| proof.layout == self.current().version());
+        Ok(current_proof.map(|proof| proof.position))
     }
 }
 
@@ -462,12 +462,12 @@ pub fn trash_by_home_key(home: &InodeId, since: LogTime, inode: &InodeId) -> Vec
 
 /// The key in [`Table::LeftNames`]: inode ‖ linking op ‖ name. The name is needed because an inode renamed before core
 /// version 5 has two names with the same linking op.
-pub fn left_name_key(inode: &InodeId, began: OpRef, name: &EntryKey) -> Vec<u8> {
+pub fn previous_name_key(inode: &InodeId, began: OpRef, name: &EntryKey) -> Vec<u8> {
     [inode.as_bytes().as_slice(), &op_key(began), &entry_key(name)].concat()
 }
 
-/// Parses a [`left_name_key`] into its linking op and name.
-pub(crate) fn left_name(key: &[u8]) -> Result<(OpRef, EntryKey), TableError> {
+/// Parses a [`previous_name_key`] into its linking op and name.
+pub(crate) fn parse_previous_name_key(key: &[u8]) -> Result<(OpRef, EntryKey), TableError> {
     let parts = key.get(16..).and_then(|rest| rest.split_first_chunk::<8>());
     let parts = parts.and_then(|(sequence, rest)| {
         let (index, rest) = rest.split_first_chunk::<2>()?;

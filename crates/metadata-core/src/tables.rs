@@ -242,13 +242,13 @@ pub type Changes = BTreeMap<(Table, Vec<u8>), Option<Vec<u8>>>;
 /// Uncommitted changes layered over other tables. Dropping the overlay discards them.
 #[derive(Debug)]
 pub struct Overlay<T> {
-    below: T,
+    base: T,
     changes: Changes,
 }
 
 impl<T: Tables> Overlay<T> {
-    pub fn new(below: T) -> Self {
-        Self { below, changes: Changes::new() }
+    pub fn new(base: T) -> Self {
+        Self { base, changes: Changes::new() }
     }
 
     pub fn put(&mut self, table: Table, key: &[u8], value: Vec<u8>) {
@@ -273,7 +273,7 @@ impl<T: Tables> Tables for Overlay<T> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, TableError> {
         match self.changes.get(&(table, key.to_vec())) {
             Some(value) => Ok(value.clone()),
-            None => self.below.get(table, key),
+            None => self.base.get(table, key),
         }
     }
 
@@ -285,7 +285,7 @@ impl<T: Tables> Tables for Overlay<T> {
             self.changes.range((table, from.to_vec())..(table, to.to_vec())).collect();
         // Each deletion can hide one underlying row.
         let mut rows: BTreeMap<Vec<u8>, Vec<u8>> = self
-            .below
+            .base
             .scan(table, from, to, limit.saturating_add(changed.len()))?
             .into_iter()
             .collect();

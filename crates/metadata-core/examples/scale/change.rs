@@ -99,9 +99,9 @@ impl Planned {
     /// A lower bound on the replicas that must move to reach this layout's loads from `before`: the sum of each node's
     /// gain. Zone constraints can require more.
     pub(crate) fn min_moves_from(&self, before: &Self) -> u64 {
-        let held = loads(&before.layout, &self.nodes);
-        let holds = loads(&self.layout, &self.nodes);
-        holds.iter().zip(held).map(|(holds, held)| holds.saturating_sub(held)).sum()
+        let load_before = loads(&before.layout, &self.nodes);
+        let load_after = loads(&self.layout, &self.nodes);
+        load_after.iter().zip(load_before).map(|(load_after, load_before)| load_after.saturating_sub(load_before)).sum()
     }
 
     pub(crate) fn moves_from(&self, before: &Self) -> u64 {
@@ -110,7 +110,7 @@ impl Planned {
 
     /// The nodes of this layout that are missing from `after`.
     pub(crate) fn lost_to(&self, after: &Self) -> BTreeSet<NodeId> {
-        let stay: BTreeSet<NodeId> = after.nodes.iter().map(|node| node.id).collect();
-        self.nodes.iter().map(|node| node.id).filter(|id| !stay.contains(id)).collect()
+        let remaining: BTreeSet<NodeId> = after.nodes.iter().map(|node| node.id).collect();
+        self.nodes.iter().map(|node| node.id).filter(|id| !remaining.contains(id)).collect()
     }
 }

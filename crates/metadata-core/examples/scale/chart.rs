@@ -28,7 +28,7 @@ pub(crate) enum Scale {
 
 impl Axis {
     /// The position of a value along the axis, from 0 to 1.
-    fn place(&self, value: f64) -> f64 {
+    fn fraction_of(&self, value: f64) -> f64 {
         let value = value.clamp(self.from, self.to);
         match self.scale {
             Scale::Linear => (value - self.from) / (self.to - self.from),
@@ -74,11 +74,11 @@ impl Chart {
     }
 
     fn x_pixel(&self, value: f64) -> f64 {
-        LEFT + self.x.place(value) * (WIDTH - LEFT - RIGHT)
+        LEFT + self.x.fraction_of(value) * (WIDTH - LEFT - RIGHT)
     }
 
     fn y_pixel(&self, value: f64) -> f64 {
-        HEIGHT - BOTTOM - self.y.place(value) * (HEIGHT - TOP - BOTTOM)
+        HEIGHT - BOTTOM - self.y.fraction_of(value) * (HEIGHT - TOP - BOTTOM)
     }
 
     fn draw_axes(&self, svg: &mut String) -> std::fmt::Result {
@@ -116,8 +116,8 @@ impl Chart {
         let colour = COLOURS[number % COLOURS.len()];
         let dash = if series.dashed { r#" stroke-dasharray="6 4""# } else { "" };
         let mut path = String::new();
-        for (at, (x, y)) in series.points.iter().enumerate() {
-            let step = if at == 0 { 'M' } else { 'L' };
+        for (index, (x, y)) in series.points.iter().enumerate() {
+            let step = if index == 0 { 'M' } else { 'L' };
             write!(path, "{step}{:.1} {:.1}", self.x_pixel(*x), self.y_pixel(*y))?;
         }
         writeln!(

@@ -25,17 +25,17 @@ pub(crate) struct Fleet {
 
 impl Fleet {
     pub(crate) fn new(kind: Kind, count: usize, zones: usize) -> Self {
-        let zone_of = |at: usize| match kind {
-            Kind::Even => at % zones,
+        let zone_of = |index: usize| match kind {
+            Kind::Even => index % zones,
             // Every third node goes to the first half of the zones.
-            Kind::Mixed if at.is_multiple_of(3) => (at / 3) % zones.div_ceil(2),
-            Kind::Mixed => at % zones,
+            Kind::Mixed if index.is_multiple_of(3) => (index / 3) % zones.div_ceil(2),
+            Kind::Mixed => index % zones,
         };
-        let weight_of = |at: usize| match kind {
+        let weight_of = |index: usize| match kind {
             Kind::Even => 1,
-            Kind::Mixed => [1, 2, 4][at % 3],
+            Kind::Mixed => [1, 2, 4][index % 3],
         };
-        let nodes = (0..count).map(|at| node(at, zone_of(at), weight_of(at))).collect();
+        let nodes = (0..count).map(|index| node(index, zone_of(index), weight_of(index))).collect();
         Self { kind, zones, nodes }
     }
 
@@ -77,9 +77,9 @@ pub(crate) fn zones_by_node(nodes: &[StorageNode]) -> BTreeMap<NodeId, usize> {
     nodes.iter().map(|node| (node.id, number(node))).collect()
 }
 
-fn node(at: usize, zone: usize, weight: u32) -> StorageNode {
+fn node(index: usize, zone: usize, weight: u32) -> StorageNode {
     // Real node IDs are random, so their order must not correlate with zones or weights.
-    let mixed = (at as u64).wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let mixed = (index as u64).wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mut id = [0; 16];
     id[..8].copy_from_slice(&mixed.to_be_bytes());
     StorageNode {
@@ -109,31 +109,31 @@ pub(crate) fn ideal(nodes: &[StorageNode], partitions: f64) -> Vec<f64> {
     let copies = nodes.len().min(usize::from(REPLICAS));
     let zone_capacity = (1 + copies.saturating_sub(zone_count)) as f64 * partitions;
     let mut ideal = vec![0.0; nodes.len()];
-    let mut open: Vec<usize> = (0..nodes.len()).collect();
-    let mut rest = copies as f64 * partitions;
+    let mut uncapped: Vec<usize> = (0..nodes.len()).collect();
+    let mut unassigned = copies as f64 * partitions;
     // Cap each zone that would exceed its capacity, and share the remainder among the others.
     loop {
         let weight_of = |nodes_in: &[usize]| -> f64 {
-            nodes_in.iter().map(|at| f64::from(nodes[*at].weight)).sum()
+            nodes_in.iter().map(|index| f64::from(nodes[*index].weight)).sum()
         };
-        let weight = weight_of(&open);
+        let weight = weight_of(&uncapped);
         let members = |zone: usize| -> Vec<usize> {
-            open.iter().copied().filter(|at| zones[&nodes[*at].id] == zone).collect()
+            uncapped.iter().copied().filter(|index| zones[&nodes[*index].id] == zone).collect()
         };
         let is_full = |zone: &usize| {
-            rest * weight_of(&members(*zone)) > zone_capacity * weight * (1.0 + 1e-9)
+            unassigned * weight_of(&members(*zone)) > zone_capacity * weight * (1.0 + 1e-9)
         };
         let Some(full) = (0..zone_count).find(is_full) else {
-            for at in &open {
-                ideal[*at] = rest * f64::from(nodes[*at].weight) / weight;
+            for index in &uncapped {
+                ideal[*index] = unassigned * f64::from(nodes[*index].weight) / weight;
             }
             return ideal;
         };
         let members = members(full);
-        for at in &members {
-            ideal[*at] = zone_capacity * f64::from(nodes[*at].weight) / weight_of(&members);
+        for index in &members {
+            ideal[*index] = zone_capacity * f64::from(nodes[*index].weight) / weight_of(&members);
         }
-        open.retain(|at| !members.contains(at));
-        rest -= zone_capacity;
+        uncapped.retain(|index| !members.contains(index));
+        unassigned -= zone_capacity;
     }
 }

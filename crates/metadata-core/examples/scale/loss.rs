@@ -93,7 +93,7 @@ impl Placement {
         for set in &self.sets {
             // Each holder fails either alone or with its zone.
             for choice in 1..1u32 << set.len() {
-                let part = |(place, node): (usize, &usize)| match choice >> place & 1 {
+                let part = |(bit, node): (usize, &usize)| match choice >> bit & 1 {
                     0 => Part::Node(*node),
                     _ => Part::Zone(self.zones[*node]),
                 };
@@ -121,17 +121,17 @@ impl Placement {
 }
 
 fn pairs(set: &[usize]) -> impl Iterator<Item = (usize, usize)> + '_ {
-    let later = move |at: usize| set[at + 1..].iter().map(move |other| (set[at], *other));
+    let later = move |index: usize| set[index + 1..].iter().map(move |other| (set[index], *other));
     (0..set.len()).flat_map(later)
 }
 
 /// The hourly rate of data loss, summed over all `cuts`.
 pub(crate) fn rate(cuts: &BTreeSet<Vec<Part>>, times: &Times) -> f64 {
-    let last = |cut: &Vec<Part>, at: usize| {
-        let others = cut.iter().enumerate().filter(|(other, _)| *other != at);
-        times.rate(cut[at]) * others.map(|(_, part)| times.unavailability(*part)).product::<f64>()
+    let last = |cut: &Vec<Part>, index: usize| {
+        let others = cut.iter().enumerate().filter(|(other, _)| *other != index);
+        times.rate(cut[index]) * others.map(|(_, part)| times.unavailability(*part)).product::<f64>()
     };
-    cuts.iter().map(|cut| (0..cut.len()).map(|at| last(cut, at)).sum::<f64>()).sum()
+    cuts.iter().map(|cut| (0..cut.len()).map(|index| last(cut, index)).sum::<f64>()).sum()
 }
 
 /// Converts an hourly rate to the probability of at least one event in a year.

@@ -108,9 +108,9 @@ fn print_plans(fleet: &Fleet, bits: u8, csv: &mut String) {
     note("max/allowed", first.max_over_ideal());
     for event in Event::ALL {
         let next = first.next(event.nodes_after(fleet));
-        let (moved, least) = (next.moves_from(&first), next.min_moves_from(&first));
+        let (moved, min_moves) = (next.moves_from(&first), next.min_moves_from(&first));
         println!(
-            "      {:<9} {:>6} ms, moves {moved:>6} copies, at least {least:>6} ({:>6.2} % of all), max/allowed {:.3}, crowded {}",
+            "      {:<9} {:>6} ms, moves {moved:>6} copies, at least {min_moves:>6} ({:>6.2} % of all), max/allowed {:.3}, crowded {}",
             event.name(),
             next.took.as_millis(),
             moved as f64 * 100.0 / next.copies() as f64,
@@ -118,7 +118,7 @@ fn print_plans(fleet: &Fleet, bits: u8, csv: &mut String) {
             next.zone_conflicts(),
         );
         note(&format!("{} moved", event.name()), moved as f64);
-        note(&format!("{} least", event.name()), least as f64);
+        note(&format!("{} least", event.name()), min_moves as f64);
         note(&format!("{} max/allowed", event.name()), next.max_over_ideal());
     }
 }
@@ -163,9 +163,9 @@ impl Run {
             DETECTION_HOURS + traffic.seconds(copy_bytes, REPAIR_BYTES_PER_SECOND) / 3600.0
         };
         let (without_node, without_zone) = (after(Event::Leave), after(Event::ZoneLoss));
-        let of_node = Traffic::in_place(&first, &first.lost_to(&without_node));
-        let of_zone = Traffic::in_place(&first, &first.lost_to(&without_zone));
-        let (node_in_place, zone_in_place) = (hours(&of_node), hours(&of_zone));
+        let node_traffic = Traffic::in_place(&first, &first.lost_to(&without_node));
+        let zone_traffic = Traffic::in_place(&first, &first.lost_to(&without_zone));
+        let (node_in_place, zone_in_place) = (hours(&node_traffic), hours(&zone_traffic));
         let node_spread = hours(&Traffic::spread(&first, &without_node));
         let zone_spread = hours(&Traffic::spread(&first, &without_zone));
         let placement = Placement::of(&first);
@@ -180,25 +180,25 @@ impl Run {
         let window = |partitions: u32| {
             DETECTION_HOURS + f64::from(partitions) * copy_bytes / REPAIR_BYTES_PER_SECOND / 3600.0
         };
-        let (slow, quick) = (times(node_in_place, zone_in_place), times(node_spread, zone_spread));
-        let fewest_first = placement.rate_fewest_first(&slow, window);
+        let (in_place_times, spread_times) = (times(node_in_place, zone_in_place), times(node_spread, zone_spread));
+        let fewest_first = placement.rate_fewest_first(&in_place_times, window);
         Self {
             count,
             partitions: first.partitions(),
             moves: moves.into(),
             even: first.max_over_ideal(),
             mixed: mixed.max_over_ideal(),
-            sources: of_node.sources(),
+            sources: node_traffic.sources(),
             triples: placement.sets.len(),
             node_in_place,
             node_spread,
             zone_in_place,
             zone_spread,
-            in_place: annual_probability(rate(&node_cuts, &slow)),
+            in_place: annual_probability(rate(&node_cuts, &in_place_times)),
             in_place_fewest_first: annual_probability(fewest_first),
-            in_place_zones: annual_probability(fewest_first + rate(&zone_cuts, &slow)),
-            spread: annual_probability(rate(&node_cuts, &quick)),
-            spread_zones: annual_probability(rate(&node_cuts, &quick) + rate(&zone_cuts, &quick)),
+            in_place_zones: annual_probability(fewest_first + rate(&zone_cuts, &in_place_times)),
+            spread: annual_probability(rate(&node_cuts, &spread_times)),
+            spread_zones: annual_probability(rate(&node_cuts, &spread_times) + rate(&zone_cuts, &spread_times)),
         }
     }
 

@@ -7,27 +7,27 @@ use crate::loss::{Part, Times};
 
 /// Simulates failures until `count` data losses have occurred, and returns their hourly rate.
 pub(crate) fn simulate(cuts: &BTreeSet<Vec<Part>>, times: &Times, count: u64, seed: u64) -> f64 {
-    let mut of_part: BTreeMap<Part, Vec<&Vec<Part>>> = BTreeMap::new();
+    let mut cuts_by_part: BTreeMap<Part, Vec<&Vec<Part>>> = BTreeMap::new();
     for cut in cuts {
         for part in cut {
-            of_part.entry(*part).or_default().push(cut);
+            cuts_by_part.entry(*part).or_default().push(cut);
         }
     }
     let mut rng = SplitMix64(seed);
     // Future failures. Times are integer millionths of an hour, so that they are `Ord`.
     let ticks = |hours: f64| (hours * 1e6) as u64;
     let mut losses: BinaryHeap<Reverse<(u64, Part)>> =
-        of_part.keys().map(|part| Reverse((ticks(rng.life(times.of(*part).0)), *part))).collect();
+        cuts_by_part.keys().map(|part| Reverse((ticks(rng.life(times.of(*part).0)), *part))).collect();
     let mut repaired_at: BTreeMap<Part, u64> = BTreeMap::new();
-    let mut seen = 0;
+    let mut loss_count = 0;
     while let Some(Reverse((now, part))) = losses.pop() {
         let (life, repair) = times.of(part);
         let repaired = now + ticks(repair);
         repaired_at.insert(part, repaired);
         let is_down = |other: &Part| repaired_at.get(other).is_some_and(|repaired| *repaired > now);
-        seen += of_part[&part].iter().filter(|cut| cut.iter().all(is_down)).count() as u64;
-        if seen >= count {
-            return seen as f64 / (now as f64 / 1e6);
+        loss_count += cuts_by_part[&part].iter().filter(|cut| cut.iter().all(is_down)).count() as u64;
+        if loss_count >= count {
+            return loss_count as f64 / (now as f64 / 1e6);
         }
         losses.push(Reverse((repaired + ticks(rng.life(life)), part)));
     }

@@ -23,9 +23,9 @@ impl Traffic {
         let mut traffic = Self::default();
         for partition in before.layout.partitions() {
             let holders: Vec<NodeId> = before.layout.holders(partition).collect();
-            let (gone, left): (Vec<NodeId>, Vec<NodeId>) =
+            let (failed, surviving): (Vec<NodeId>, Vec<NodeId>) =
                 holders.iter().partition(|holder| lost.contains(holder));
-            traffic.copy(&left, &gone);
+            traffic.copy(&surviving, &failed);
         }
         traffic
     }
@@ -37,9 +37,9 @@ impl Traffic {
         for partition in before.layout.partitions() {
             let holders: Vec<NodeId> = before.layout.holders(partition).collect();
             let new = after.layout.holders(partition).filter(|holder| !holders.contains(holder));
-            let left: Vec<NodeId> =
+            let surviving: Vec<NodeId> =
                 holders.iter().filter(|holder| !lost.contains(holder)).copied().collect();
-            traffic.copy(&left, &new.collect::<Vec<NodeId>>());
+            traffic.copy(&surviving, &new.collect::<Vec<NodeId>>());
         }
         traffic
     }

@@ -24,14 +24,14 @@ fn check(kind: Kind, count: usize, zones: usize) {
             .fold(f64::MAX, f64::min);
         let tolerance = 1.0 + 2.0 / partitions_of_lightest;
         assert!(plan.max_over_ideal() <= tolerance, "{name}: {}", plan.max_over_ideal());
-        let (moved, least) = (plan.moves_from(&first), plan.min_moves_from(&first));
+        let (moved, min_moves) = (plan.moves_from(&first), plan.min_moves_from(&first));
         if *event == Event::Nothing {
             assert_eq!(moved, 0, "{name}");
         }
-        assert!(moved >= least, "{name}");
+        assert!(moved >= min_moves, "{name}");
         // Zone constraints force extra moves: a node with spare capacity may be in a zone that already has a replica.
-        let most = if zones == 3 { least } else { least * 3 / 2 };
-        assert!(moved <= most, "{name}: {moved} copies move, {least} had to");
+        let max_moves = if zones == 3 { min_moves } else { min_moves * 3 / 2 };
+        assert!(moved <= max_moves, "{name}: {moved} copies move, {min_moves} had to");
     }
 }
 

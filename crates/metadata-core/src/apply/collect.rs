@@ -60,7 +60,7 @@ fn is_marked(
     Ok(tables.get(Table::Collections, &mark_key(inode, kind, id))?.is_some())
 }
 
-fn reach<T: Tables>(
+fn enqueue_page<T: Tables>(
     tables: &mut Overlay<T>,
     inode: &InodeId,
     page: Root,
@@ -93,7 +93,7 @@ pub(crate) fn protect<T: Tables>(
         && find(tables, inode)?
             .is_some_and(|it| !matches!(it.phase, Phase::MarkHead | Phase::ClearMarks))
     {
-        reach(tables, inode, root)?;
+        enqueue_page(tables, inode, root)?;
     }
     Ok(())
 }
@@ -158,7 +158,7 @@ impl<T: Tables> Step<'_, T> {
         if let Page::Interior(children) = page {
             self.spend(children.len());
             for child in children {
-                reach(self.tables, inode, child)?;
+                enqueue_page(self.tables, inode, child)?;
             }
         }
         Ok(true)
@@ -171,12 +171,12 @@ impl<T: Tables> Step<'_, T> {
             Phase::MarkHead => {
                 let head: Option<Row<HeadLeaf>> =
                     load(self.tables, Table::Heads, inode.as_bytes())?;
-                reach(self.tables, inode, head.and_then(|row| row.leaf.root))?;
+                enqueue_page(self.tables, inode, head.and_then(|row| row.leaf.root))?;
                 self.enter(Phase::MarkStaged);
             }
             Phase::MarkStaged => {
                 for (_, value) in self.next_rows(Table::Staged, Phase::MarkVersions)? {
-                    reach(
+                    enqueue_page(
                         self.tables,
                         inode,
                         parse::<Row<StagedLeaf>>(Table::Staged, &value)?.leaf.root,
@@ -185,7 +185,7 @@ impl<T: Tables> Step<'_, T> {
             }
             Phase::MarkVersions => {
                 for (_, value) in self.next_rows(Table::Versions, Phase::Sweep)? {
-                    reach(
+                    enqueue_page(
                         self.tables,
                         inode,
                         parse::<Row<HeadLeaf>>(Table::Versions, &value)?.leaf.root,
@@ -215,8 +215,8 @@ impl<T: Tables> Step<'_, T> {
     }
 
     fn scan(&self, table: Table, limit: usize) -> Result<Rows, TableError> {
-        let own = self.inode.as_bytes().as_slice();
-        self.tables.scan(table, own.max(&self.collection.from), &after_prefix(own), limit)
+        let prefix = self.inode.as_bytes().as_slice();
+        self.tables.scan(table, prefix.max(&self.collection.from), &after_prefix(prefix), limit)
     }
 
     /// Returns the inode's next batch of rows in `table`. Enters phase `then` after the last batch.

@@ -10,7 +10,7 @@ use coffer_model::object::{EntryKey, EntryLeaf, EntryState};
 use crate::apply::ops::history::{archive_entry, versions_of};
 use crate::apply::pending_purge;
 use crate::state::{
-    EntryHistory, InodeState, IntervalBound, OpRef, Row, after_prefix, entry_key, left_name_key,
+    EntryHistory, InodeState, IntervalBound, OpRef, Row, after_prefix, entry_key, previous_name_key,
     load, meta, parse, trash_by_home_key, trash_key,
 };
 use crate::tables::{Overlay, Table, TableError, Tables};
@@ -25,10 +25,10 @@ pub(crate) fn step<T: Tables>(tables: &mut Overlay<T>) -> Result<bool, TableErro
     if tables.get(Table::Meta, meta::HISTORY_SINCE)?.is_some() {
         return Ok(false);
     }
-    let reached: Option<(u8, Vec<u8>)> = load(tables, Table::Meta, meta::MIGRATION_CURSOR)?;
-    let (mut at, mut key) = reached.unwrap_or_default();
+    let cursor: Option<(u8, Vec<u8>)> = load(tables, Table::Meta, meta::MIGRATION_CURSOR)?;
+    let (mut table_index, mut key) = cursor.unwrap_or_default();
     let mut rows_left = STEP_ROWS_MAX;
-    while let Some(table) = TABLES.get(usize::from(at)).copied() {
+    while let Some(table) = TABLES.get(usize::from(table_index)).copied() {
         let from = if key.is_empty() { Vec::new() } else { after_prefix(&key) };
         let rows = tables.scan(table, &from, &[u8::MAX; 49], rows_left)?;
         let is_complete = rows.len() < rows_left;
@@ -49,10 +49,10 @@ pub(crate) fn step<T: Tables>(tables: &mut Overlay<T>) -> Result<bool, TableErro
             key = row_key;
         }
         if !is_complete {
-            tables.put(Table::Meta, meta::MIGRATION_CURSOR, encode(&(at, key)));
+            tables.put(Table::Meta, meta::MIGRATION_CURSOR, encode(&(table_index, key)));
             return Ok(true);
         }
-        (at, key) = (at + 1, Vec::new());
+        (table_index, key) = (table_index + 1, Vec::new());
     }
     let frontier: Frontier = load(tables, Table::Meta, meta::FRONTIER)?.unwrap_or_default();
     // History is readable from this log entry on.
@@ -88,14 +88,14 @@ fn migrate_tombstone<T: Tables>(
     let is_purged = pending_purge::purge_has_begun(tables, &inode)?;
     let Some(state) = state.filter(|_| !is_purged) else { return Ok(()) };
     let versions = versions_of(tables, &inode)?;
-    let itself = IntervalBound { at: row.at, time: row.time, hash: row.hash, versions };
-    let note = EntryHistory { other_end: Some(itself), ..EntryHistory::default() };
+    let bound = IntervalBound { at: row.at, time: row.time, hash: row.hash, versions };
+    let history = EntryHistory { other_end: Some(bound), ..EntryHistory::default() };
     if !state.linked && state.parent == Some(name) {
         put_into_trash(tables, &inode, &state, row.at)?;
     } else {
-        tables.put(Table::LeftNames, &left_name_key(&inode, row.at, &name), Vec::new());
+        tables.put(Table::LeftNames, &previous_name_key(&inode, row.at, &name), Vec::new());
     }
-    tables.put(Table::Removed, key, encode(&row.with_note(&note)));
+    tables.put(Table::Removed, key, encode(&row.with_history(&history)));
     Ok(())
 }
 
@@ -113,21 +113,21 @@ pub(crate) fn migrate_trash_row<T: Tables>(
     let Some(name) = state.parent else { return Ok(()) };
     let since = pending_purge::find(tables, inode)?.map_or(row.time, |pending| pending.since);
     let end = IntervalBound { at: row.at, time: since, hash: row.hash, versions: 0 };
-    let began = row.began()?;
+    let start_op = row.began()?;
     archive_entry(tables, &name, row, end)?;
-    put_into_trash(tables, inode, &state, began)
+    put_into_trash(tables, inode, &state, start_op)
 }
 
 fn put_into_trash<T: Tables>(
     tables: &mut Overlay<T>,
     inode: &InodeId,
     state: &InodeState,
-    began: OpRef,
+    start_op: OpRef,
 ) -> Result<(), TableError> {
     // Inodes unlinked under core version 1 are not queued for purging, and are kept.
     if let Some(pending) = pending_purge::find(tables, inode)? {
         let key = trash_by_home_key(&state.home, pending.since, inode);
-        tables.put(Table::TrashByHome, &key, encode(&began));
+        tables.put(Table::TrashByHome, &key, encode(&start_op));
     }
     Ok(())
 }

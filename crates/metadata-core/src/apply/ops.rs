@@ -48,7 +48,7 @@ pub(crate) fn apply<T: Tables>(
     at: OpRef,
     op: &Op,
 ) -> Result<u64, OpError> {
-    let mut step = Step { tables, context, at, charged: 0, allowance: Allowance::of(context, op) };
+    let mut step = Step { tables, context, at, charged: 0, allowance: QuotaLimit::of(context, op) };
     match op {
         Op::Register { user, vault, attrs } => step.register(user, vault, attrs)?,
         Op::UpdateUser { user } => step.update_user(user)?,
@@ -91,20 +91,20 @@ struct Step<'a, 'c, T> {
     context: &'a Context<'c>,
     at: OpRef,
     charged: u64,
-    allowance: Allowance,
+    allowance: QuotaLimit,
 }
 
 /// The usage limit that applies to an op that charges bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Allowance {
+enum QuotaLimit {
     Quota,
     /// Twice the quota, so that a user with a full home can still reorganise it.
-    Twice,
+    TwiceQuota,
     /// No limit: restoring existing data is always allowed.
     Unbounded,
 }
 
-impl Allowance {
+impl QuotaLimit {
     fn of(context: &Context<'_>, op: &Op) -> Self {
         if context.core_version < CORE_VERSION_HISTORY {
             return Self::Quota;
@@ -121,7 +121,7 @@ impl Allowance {
             | Op::SetAttrs { .. }
             | Op::Share { .. }
             | Op::Revoke { .. }
-            | Op::Move { .. } => Self::Twice,
+            | Op::Move { .. } => Self::TwiceQuota,
             Op::Register { .. }
             | Op::UpdateUser { .. }
             | Op::OpenSession { .. }
@@ -145,7 +145,7 @@ impl Allowance {
     fn permits(self, used: u64, quota: u64) -> bool {
         match self {
             Self::Quota => used <= quota,
-            Self::Twice => used <= quota.saturating_mul(2),
+            Self::TwiceQuota => used <= quota.saturating_mul(2),
             Self::Unbounded => true,
         }
     }
@@ -167,18 +167,18 @@ fn expect<L>(
 
 impl<T: Tables> Step<'_, '_, T> {
     /// Returns the location if the access records that the bundle references give the author the `needed` role there.
-    fn permitted(&self, place: Location, needed: Role) -> Result<Location, OpError> {
+    fn permitted(&self, location: Location, needed: Role) -> Result<Location, OpError> {
         let author = self.context.header.principal;
         let is_cited = |vault: &InodeId| self.context.cited.contains(vault);
-        let Lists { lists, is_truncated } = access::lists(self.tables, author, &place, is_cited)?;
+        let Lists { lists, is_truncated } = access::lists(self.tables, author, &location, is_cited)?;
         let has_role = |lists: &[AccessList]| {
             highest_role(&authorize::access(author, lists, self.context.time)) >= Some(needed)
         };
         if has_role(&lists) {
-            return Ok(place);
+            return Ok(location);
         }
         // If an access list that the bundle does not reference grants the role, the client must retry with that list.
-        if is_truncated && has_role(&access::lists(self.tables, author, &place, |_| true)?.lists) {
+        if is_truncated && has_role(&access::lists(self.tables, author, &location, |_| true)?.lists) {
             return Err(Rejection::AccessChanged.into());
         }
         Err(Rejection::Denied.into())
@@ -196,11 +196,11 @@ impl<T: Tables> Step<'_, '_, T> {
         avoid: Option<&InodeId>,
     ) -> Result<Location, OpError> {
         directory(self.tables, inode)?;
-        let place = self.permitted(locate_live(self.tables, inode, avoid)?, Role::Writer)?;
-        if place.depth() + 1 >= PATH_DEPTH_MAX {
+        let location = self.permitted(locate_live(self.tables, inode, avoid)?, Role::Writer)?;
+        if location.depth() + 1 >= PATH_DEPTH_MAX {
             return Err(Rejection::TooDeep.into());
         }
-        Ok(place)
+        Ok(location)
     }
 
     /// Locates a live or deleted directory and checks write access, for ops that remove something from it.
@@ -211,14 +211,14 @@ impl<T: Tables> Step<'_, '_, T> {
 
     /// The key generation that writes at this location must use. Fails if a revoked user may know the key. Returns
     /// `None` in an unshared home, where only the owner writes and any generation is accepted.
-    fn key_at(&self, place: &Location) -> Result<Option<u32>, OpError> {
-        let Some(vault) = access::shared_vault(self.tables, place.vault())? else {
+    fn writable_key_generation(&self, location: &Location) -> Result<Option<u32>, OpError> {
+        let Some(vault) = access::shared_vault(self.tables, location.vault())? else {
             return Ok(None);
         };
-        if !access::is_root_key_current(self.tables, place, &vault, self.context.time)? {
+        if !access::is_root_key_current(self.tables, location, &vault, self.context.time)? {
             return Err(Rejection::KeysStale.into());
         }
-        let generation = access::generation_at(self.tables, place, vault.epoch)?;
+        let generation = access::generation_at(self.tables, location, vault.epoch)?;
         generation.map(Some).ok_or(OpError::Refused(Rejection::KeysStale))
     }
 
@@ -234,7 +234,7 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Loads the live entry that `change` replaces, and checks its expected hash.
-    fn live_row(&self, change: &Change<EntryKey, EntryLeaf>) -> Result<Row<EntryLeaf>, OpError> {
+    fn load_live_entry(&self, change: &Change<EntryKey, EntryLeaf>) -> Result<Row<EntryLeaf>, OpError> {
         let row = history::current_entry(self.tables, &change.key)?;
         expect(Object::Entry(change.key), row.as_ref(), change.expected)?;
         row.filter(|row| row.leaf.state == EntryState::Live)
@@ -242,7 +242,7 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Checks that a name is not live, and returns its tombstone, if any.
-    fn free_name(
+    fn check_name_unused(
         &self,
         change: &Change<EntryKey, EntryLeaf>,
     ) -> Result<Option<Row<EntryLeaf>>, OpError> {
@@ -255,7 +255,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(row)
     }
 
-    fn name_row(
+    fn build_entry_row(
         &self,
         entry: &Change<EntryKey, EntryLeaf>,
         existing: Option<&[u8]>,
@@ -266,8 +266,8 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Unlinks an inode from the directory at `location`, and moves it to the trash. `began` is the op that linked it.
-    fn unlink(&mut self, inode: &InodeId, place: &Location, began: OpRef) -> Result<(), OpError> {
-        self.count_restricted(inode, Some(place), None)?;
+    fn unlink(&mut self, inode: &InodeId, location: &Location, began: OpRef) -> Result<(), OpError> {
+        self.count_restricted(inode, Some(location), None)?;
         let mut state = inode_state(self.tables, inode)?.ok_or(Rejection::NotFound)?;
         state.linked = false;
         self.tables.put(Table::Inodes, inode.as_bytes(), encode(&state));
@@ -281,9 +281,9 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    fn count_children(&mut self, inode: &InodeId, by: i64) -> Result<(), OpError> {
+    fn adjust_child_count(&mut self, inode: &InodeId, delta: i64) -> Result<(), OpError> {
         let mut state = directory(self.tables, inode)?;
-        state.children = state.children.saturating_add_signed(by);
+        state.children = state.children.saturating_add_signed(delta);
         self.tables.put(Table::Inodes, inode.as_bytes(), encode(&state));
         Ok(())
     }

@@ -36,8 +36,8 @@ pub(super) struct PageRemoval {
 }
 
 impl PageRemoval {
-    pub(super) fn new(inode: InodeId, reached: Vec<u8>, rows_left: usize) -> Self {
-        Self { inode, reached, rows_left, freed: Usage::default() }
+    pub(super) fn new(inode: InodeId, resume_key: Vec<u8>, rows_left: usize) -> Self {
+        Self { inode, reached: resume_key, rows_left, freed: Usage::default() }
     }
 
     /// Removes the inode's rows for the page's chunks that are not `in_use`, then the page itself. Returns `false` if

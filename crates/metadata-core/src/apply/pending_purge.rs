@@ -77,9 +77,9 @@ pub(crate) fn schedule<T: Tables>(
 }
 
 /// Adjusts the number of unlinked inodes.
-pub(crate) fn count<T: Tables>(tables: &mut Overlay<T>, by: i64) -> Result<(), TableError> {
+pub(crate) fn count<T: Tables>(tables: &mut Overlay<T>, delta: i64) -> Result<(), TableError> {
     let deleted: u64 = load(tables, Table::Meta, meta::DELETED)?.unwrap_or(0);
-    tables.put(Table::Meta, meta::DELETED, encode(&deleted.saturating_add_signed(by)));
+    tables.put(Table::Meta, meta::DELETED, encode(&deleted.saturating_add_signed(delta)));
     Ok(())
 }
 

@@ -7,7 +7,7 @@ use coffer_model::object::{AttrsLeaf, HeadLeaf, StagedKey, StagedLeaf};
 
 use crate::apply::pages::STEP_ROWS_MAX;
 use crate::apply::{collect, refund};
-use crate::retention::records::{attrs_before, attrs_end, version_end};
+use crate::retention::records::{attrs_before, attrs_superseded_at, version_superseded_at};
 use crate::retention::scope::Scope;
 use crate::state::{Event, OpRef, Row, Usage, load, previous_attrs_key, staged_key, version_key};
 use crate::tables::{Overlay, Table, TableError, Tables};
@@ -52,7 +52,7 @@ impl<T: Tables> Prune<'_, T> {
         let Some(row) = load::<Row<HeadLeaf>>(self.tables, Table::Versions, &key)? else {
             return Ok(());
         };
-        if self.scope.may_prune(row.time, version_end(self.tables, self.inode, &row)?) {
+        if self.scope.may_prune(row.time, version_superseded_at(self.tables, self.inode, &row)?) {
             let key_before = version_key(self.inode, number.saturating_sub(1));
             if let Some(before) = load::<Row<HeadLeaf>>(self.tables, Table::Versions, &key_before)?
             {
@@ -69,7 +69,7 @@ impl<T: Tables> Prune<'_, T> {
         let Some(row) = load::<Row<AttrsLeaf>>(self.tables, Table::Former, &key)? else {
             return Ok(());
         };
-        if self.scope.may_prune(row.time, attrs_end(self.tables, self.inode, &row)?) {
+        if self.scope.may_prune(row.time, attrs_superseded_at(self.tables, self.inode, &row)?) {
             if let Some(before) = attrs_before(self.tables, self.inode, at)? {
                 let key_before = previous_attrs_key(self.inode, before.at);
                 self.store_end((Table::Former, &key_before), before, row.event());

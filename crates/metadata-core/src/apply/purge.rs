@@ -26,7 +26,7 @@ use crate::retention::rules::{gap_key, record_gap, rule_key};
 use crate::retention::scope::{may_purge, requested_period};
 use crate::state::{
     ATTRS_TAG, CORE_VERSION_RETENTION, InodeState, OpRef, PendingPurge, Row, Usage, access_key,
-    after_prefix, continuity_key, entry_key, former_key, left_name, load, meta, parse,
+    after_prefix, continuity_key, entry_key, former_key, parse_previous_name_key, load, meta, parse,
     trash_by_home_key, trash_key,
 };
 use crate::tables::{Overlay, Rows, Table, TableError, Tables};
@@ -67,7 +67,7 @@ pub(crate) fn step<T: Tables>(
         && purge.remove_all_of(Table::FormerKeys)?
         && purge.remove_all_of(Table::Downloads)?
         && purge.remove_all_of(Table::Collections)?
-        && purge.remove_left_names()?
+        && purge.remove_previous_names()?
         && purge.remove_names(Table::Entries)?
         && purge.remove_names(Table::Removed)?
         && purge.remove_previous()?
@@ -90,15 +90,15 @@ fn detach<T: Tables>(
     let mut state: InodeState =
         load(tables, Table::Inodes, inode.as_bytes())?.ok_or_else(missing)?;
     let directory = state.parent.ok_or_else(missing)?.directory;
-    let mut above: InodeState =
+    let mut parent_state: InodeState =
         load(tables, Table::Inodes, directory.as_bytes())?.ok_or_else(missing)?;
     if let Some(restricted) = load::<u64>(tables, Table::Restricted, inode.as_bytes())? {
-        let place = try_locate(tables, &directory)?;
-        add_restricted(tables, place.as_ref(), |count| count.saturating_sub(restricted))?;
+        let location = try_locate(tables, &directory)?;
+        add_restricted(tables, location.as_ref(), |count| count.saturating_sub(restricted))?;
     }
-    (state.linked, above.children) = (false, above.children.saturating_sub(1));
+    (state.linked, parent_state.children) = (false, parent_state.children.saturating_sub(1));
     tables.put(Table::Inodes, inode.as_bytes(), encode(&state));
-    tables.put(Table::Inodes, directory.as_bytes(), encode(&above));
+    tables.put(Table::Inodes, directory.as_bytes(), encode(&parent_state));
     pending_purge::schedule(tables, inode, time)?;
     Ok(PendingPurge { since: time, purge: None })
 }
@@ -125,7 +125,7 @@ impl<T: Tables> Purge<'_, T> {
                 self.tables.delete(Table::Entries, &key);
             }
             self.tables.delete(Table::Trash, &trash_key(&parent.directory, &inode));
-            if let Some(began) = self.leave_trash(&inode, &state.home, self.pending.since)? {
+            if let Some(began) = self.remove_from_trash(&inode, &state.home, self.pending.since)? {
                 self.remove_name(&parent, began)?;
             }
         }
@@ -184,16 +184,16 @@ impl<T: Tables> Purge<'_, T> {
     }
 
     /// The inode's rows in `table`, up to the step's budget, and whether the scan reached the end.
-    fn own_rows(&mut self, table: Table) -> Result<(Rows, bool), TableError> {
-        let own = self.inode.as_bytes();
-        let rows = self.tables.scan(table, own, &after_prefix(own), self.rows_left)?;
+    fn scan_inode_rows(&mut self, table: Table) -> Result<(Rows, bool), TableError> {
+        let prefix = self.inode.as_bytes();
+        let rows = self.tables.scan(table, prefix, &after_prefix(prefix), self.rows_left)?;
         let is_complete = rows.len() < self.rows_left;
         self.rows_left -= rows.len();
         Ok((rows, is_complete))
     }
 
     fn remove_all_of(&mut self, table: Table) -> Result<bool, TableError> {
-        let (rows, is_complete) = self.own_rows(table)?;
+        let (rows, is_complete) = self.scan_inode_rows(table)?;
         for (key, _) in rows {
             self.tables.delete(table, &key);
         }
@@ -201,7 +201,7 @@ impl<T: Tables> Purge<'_, T> {
     }
 
     /// Removes an inode from its home's trash index. Returns the op that gave it its last name.
-    fn leave_trash(
+    fn remove_from_trash(
         &mut self,
         inode: &InodeId,
         home: &InodeId,
@@ -229,10 +229,10 @@ impl<T: Tables> Purge<'_, T> {
     }
 
     /// Removes the rows of all of the inode's names except the last.
-    fn remove_left_names(&mut self) -> Result<bool, TableError> {
-        let (rows, is_complete) = self.own_rows(Table::LeftNames)?;
+    fn remove_previous_names(&mut self) -> Result<bool, TableError> {
+        let (rows, is_complete) = self.scan_inode_rows(Table::LeftNames)?;
         for (key, _) in rows {
-            let (began, name) = left_name(&key)?;
+            let (began, name) = parse_previous_name_key(&key)?;
             self.remove_name(&name, began)?;
             self.tables.delete(Table::LeftNames, &key);
         }
@@ -242,7 +242,7 @@ impl<T: Tables> Purge<'_, T> {
     /// Removes a directory's entries and unlinks its children. Their retention period counts from the directory's
     /// deletion.
     fn remove_names(&mut self, table: Table) -> Result<bool, TableError> {
-        let (rows, is_complete) = self.own_rows(table)?;
+        let (rows, is_complete) = self.scan_inode_rows(table)?;
         for (key, value) in rows {
             let row: Row<EntryLeaf> = parse(table, &value)?;
             self.tables.delete(table, &key);
@@ -254,7 +254,7 @@ impl<T: Tables> Purge<'_, T> {
 
     /// Removes the directory's superseded entries, unlinking their inodes, and the inode's previous attributes.
     fn remove_previous(&mut self) -> Result<bool, TableError> {
-        let (rows, is_complete) = self.own_rows(Table::Former)?;
+        let (rows, is_complete) = self.scan_inode_rows(Table::Former)?;
         for (key, value) in rows {
             self.tables.delete(Table::Former, &key);
             let tag = tag(&key)?;
@@ -269,7 +269,7 @@ impl<T: Tables> Purge<'_, T> {
 
     /// Removes the directory's rows in [`Table::Trash`], unlinking the inodes whose names were reused.
     fn remove_trash(&mut self) -> Result<bool, TableError> {
-        let (rows, is_complete) = self.own_rows(Table::Trash)?;
+        let (rows, is_complete) = self.scan_inode_rows(Table::Trash)?;
         for (key, value) in rows {
             let row: Row<EntryLeaf> = parse(Table::Trash, &value)?;
             self.tables.delete(Table::Trash, &key);
@@ -282,24 +282,24 @@ impl<T: Tables> Purge<'_, T> {
     fn unlink_child(
         &mut self,
         child: &InodeId,
-        is_here: impl Fn(&EntryKey) -> bool,
+        is_purged_entry: impl Fn(&EntryKey) -> bool,
     ) -> Result<(), TableError> {
         let Some(mut state) = self.state(child)? else { return Ok(()) };
-        if !state.parent.as_ref().is_some_and(is_here) {
+        if !state.parent.as_ref().is_some_and(is_purged_entry) {
             return Ok(());
         }
         state.parent = None;
         if !state.linked
             && let Some(pending) = pending_purge::find(self.tables, child)?
         {
-            self.leave_trash(child, &state.home, pending.since)?;
+            self.remove_from_trash(child, &state.home, pending.since)?;
         }
         if state.linked {
             state.linked = false;
             pending_purge::schedule(self.tables, child, self.pending.since)?;
-            if let Some(mut own) = self.state(&self.inode)? {
-                own.children = own.children.saturating_sub(1);
-                self.tables.put(Table::Inodes, self.inode.as_bytes(), encode(&own));
+            if let Some(mut directory_state) = self.state(&self.inode)? {
+                directory_state.children = directory_state.children.saturating_sub(1);
+                self.tables.put(Table::Inodes, self.inode.as_bytes(), encode(&directory_state));
             }
         }
         // A directory can be purged before the retention period ends. Its contents are then due at once.
@@ -324,8 +324,8 @@ impl<T: Tables> Purge<'_, T> {
         while self.rows_left > 0 {
             let first = self.tables.scan(Table::Pages, &from, &end, 1)?;
             let Some((key, bytes)) = first.first() else { return Ok(true) };
-            let reached = self.pending.purge.clone().unwrap_or_default();
-            let mut removal = PageRemoval::new(self.inode, reached, self.rows_left);
+            let resume_key = self.pending.purge.clone().unwrap_or_default();
+            let mut removal = PageRemoval::new(self.inode, resume_key, self.rows_left);
             let is_removed = removal.remove(self.tables, key, bytes, |_, _| Ok(false))?;
             self.rows_left = removal.rows_left;
             self.save_progress(removal.reached)?;
@@ -340,7 +340,7 @@ impl<T: Tables> Purge<'_, T> {
 
     /// Refunds the inode's usage to the homes that were charged.
     fn refund_usage(&mut self) -> Result<bool, TableError> {
-        let (rows, is_complete) = self.own_rows(Table::InodeUsage)?;
+        let (rows, is_complete) = self.scan_inode_rows(Table::InodeUsage)?;
         for (key, value) in rows {
             let charged: Usage = parse(Table::InodeUsage, &value)?;
             subtract_usage(self.tables, Table::Usage, &key[16..], charged)?;

@@ -89,11 +89,11 @@ fn genesis<T: Tables>(
 }
 
 fn raise_core_version<T: Tables>(tables: &mut Overlay<T>, current: u32, version: u32) -> bool {
-    let next = current > 0 && version == current + 1 && version <= CORE_VERSION_MAX;
-    if next {
+    let is_next = current > 0 && version == current + 1 && version <= CORE_VERSION_MAX;
+    if is_next {
         tables.put(Table::Meta, meta::CORE_VERSION, encode(&version));
     }
-    next
+    is_next
 }
 
 /// Advances log time to the median reading. Returns `None` if the readings are invalid or time would not advance.
@@ -201,11 +201,11 @@ fn next_layout<T: Tables>(tables: &mut Overlay<T>, signed: &[u8]) -> Result<bool
         return Ok(false);
     };
     let current = layouts.current();
-    let follows = current.version().checked_add(1) == Some(next.version())
+    let is_valid_successor = current.version().checked_add(1) == Some(next.version())
         && current.partition_bits() == next.partition_bits()
         && next.nodes().iter().all(|node| descriptor.node_key(*node).is_some())
         && layouts.previous().len() < PREVIOUS_LAYOUTS_MAX;
-    if !follows {
+    if !is_valid_successor {
         return Ok(false);
     }
     activate_layout(tables, &layouts, signed)?;

@@ -61,24 +61,24 @@ fn walk_up(
     avoid: Option<&InodeId>,
     only_live: bool,
 ) -> Result<Location, OpError> {
-    let mut at = *inode;
+    let mut current = *inode;
     let (mut levels, mut vaults) = (Vec::new(), Vec::new());
     for _ in 0..=PATH_DEPTH_MAX {
-        if avoid == Some(&at) {
+        if avoid == Some(&current) {
             return Err(Rejection::IntoItself.into());
         }
-        let state = inode_state(tables, &at)?.ok_or(Rejection::NotFound)?;
+        let state = inode_state(tables, &current)?.ok_or(Rejection::NotFound)?;
         if only_live && !state.linked {
             return Err(Rejection::NotFound.into());
         }
         if state.vault {
-            vaults.push(at);
+            vaults.push(current);
         }
-        levels.push(Level { inode: at, name: state.parent, is_linked: state.linked });
+        levels.push(Level { inode: current, name: state.parent, is_linked: state.linked });
         match state.parent {
-            Some(parent) => at = parent.directory,
+            Some(parent) => current = parent.directory,
             // A child of a purged directory has no parent.
-            None if at != state.home || vaults.is_empty() => {
+            None if current != state.home || vaults.is_empty() => {
                 return Err(Rejection::NotFound.into());
             }
             None => return Ok(Location { home: state.home, levels, vaults }),
@@ -106,10 +106,10 @@ pub(crate) fn directory(tables: &impl Tables, inode: &InodeId) -> Result<InodeSt
 /// Applies `change` to the count of restricted vaults of an inode and of each ancestor, up to the first unlinked one.
 pub(crate) fn add_restricted<T: Tables>(
     tables: &mut Overlay<T>,
-    place: Option<&Location>,
+    location: Option<&Location>,
     change: impl Fn(u64) -> u64,
 ) -> Result<(), TableError> {
-    for level in place.iter().flat_map(|place| &place.levels) {
+    for level in location.iter().flat_map(|location| &location.levels) {
         let key = level.inode.as_bytes();
         match change(load(tables, Table::Restricted, key)?.unwrap_or(0)) {
             0 => tables.delete(Table::Restricted, key),
@@ -128,7 +128,7 @@ pub(crate) fn try_locate(
     inode: &InodeId,
 ) -> Result<Option<Location>, TableError> {
     match locate_any(tables, inode) {
-        Ok(place) => Ok(Some(place)),
+        Ok(location) => Ok(Some(location)),
         Err(OpError::Refused(_)) => Ok(None),
         Err(OpError::Store(error)) => Err(error),
     }

@@ -44,7 +44,7 @@ struct Hops {
     /// The partitions of each node.
     held: Vec<BTreeSet<usize>>,
     /// Moves that conflicted with others, and are excluded until the next cycle is applied.
-    barred: BTreeSet<Hop>,
+    excluded: BTreeSet<Hop>,
     /// Nodes whose edges must be recomputed.
     stale: BTreeSet<usize>,
 }
@@ -67,18 +67,18 @@ pub(super) fn tie_break(partition: usize, node: usize) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// Returns the ordered nodes of each partition, starting from the current holders in `kept`.
+/// Returns the ordered nodes of each partition, starting from the current holders in `current_holders`.
 pub(super) fn plan(
     nodes: &[&StorageNode],
     replicas: usize,
-    kept: Vec<Vec<usize>>,
+    current_holders: Vec<Vec<usize>>,
 ) -> Vec<Vec<usize>> {
     let zones = zones(nodes);
     let zone_count = zones.iter().max().map_or(0, |last| last + 1);
     // One replica per zone; any surplus may go to any zone.
     let zone_copies_max = 1 + replicas.saturating_sub(zone_count);
     let mut loads = vec![0; nodes.len()];
-    for node in kept.iter().flatten() {
+    for node in current_holders.iter().flatten() {
         loads[*node] += 1;
     }
     let weights: Vec<u32> = nodes.iter().map(|node| node.weight).collect();
@@ -87,11 +87,11 @@ pub(super) fn plan(
         zones: &zones,
         held: &loads,
         zone_copies_max,
-        partitions: kept.len(),
+        partitions: current_holders.len(),
         replicas,
     });
-    let before = kept.clone();
-    let mut plan = Plan { zones, zone_copies_max, replicas, rows: kept, loads, shares };
+    let before = current_holders.clone();
+    let mut plan = Plan { zones, zone_copies_max, replicas, rows: current_holders, loads, shares };
     plan.drop_surplus();
     plan.fill();
     plan.move_directly(|partition, node| !before[partition].contains(&node));
@@ -172,8 +172,8 @@ impl Plan {
     /// Moves replicas for which `may_move` holds from overloaded to underloaded nodes.
     fn move_directly(&mut self, may_move: impl Fn(usize, usize) -> bool) {
         for partition in 0..self.rows.len() {
-            for place in 0..self.rows[partition].len() {
-                let old = self.rows[partition][place];
+            for position in 0..self.rows[partition].len() {
+                let old = self.rows[partition][position];
                 if self.surplus(old) <= 0 || !may_move(partition, old) {
                     continue;
                 }
@@ -193,7 +193,7 @@ impl Plan {
         for cycle in &cycles {
             match self.apply_cycle(cycle) {
                 Ok(()) => hops.record_cycle(&self.rows, cycle),
-                Err(hop) => hops.bar(hop),
+                Err(hop) => hops.exclude(hop),
             }
         }
         hops.refresh(self, before);
@@ -264,29 +264,29 @@ impl Plan {
     /// Orders each partition's nodes, so that every node is first in its share of partitions. The previous first node
     /// keeps that position where possible.
     fn order_replicas(&mut self, before: &[Vec<usize>]) {
-        let mut firsts = vec![0; self.zones.len()];
-        let mut open = Vec::new();
+        let mut first_counts = vec![0; self.zones.len()];
+        let mut unassigned = Vec::new();
         for (partition, row) in self.rows.iter_mut().enumerate() {
-            let has_capacity = |node: usize| firsts[node] < self.loads[node] / self.replicas.max(1);
+            let has_capacity = |node: usize| first_counts[node] < self.loads[node] / self.replicas.max(1);
             let previous = before[partition].first().filter(|node| has_capacity(**node));
             match previous.and_then(|node| row.iter().position(|at| at == node)) {
-                Some(place) => {
-                    firsts[row[place]] += 1;
-                    row[..=place].rotate_right(1);
+                Some(position) => {
+                    first_counts[row[position]] += 1;
+                    row[..=position].rotate_right(1);
                 }
-                None => open.push(partition),
+                None => unassigned.push(partition),
             }
         }
-        for partition in open {
+        for partition in unassigned {
             let row = &mut self.rows[partition];
-            let most_behind = (0..row.len()).min_by_key(|place| {
-                let node = row[*place];
+            let most_behind = (0..row.len()).min_by_key(|position| {
+                let node = row[*position];
                 // How often the node is listed first, relative to its load. Ties go to the earliest node.
-                (firsts[node] << 20) / self.loads[node].max(1)
+                (first_counts[node] << 20) / self.loads[node].max(1)
             });
-            if let Some(place) = most_behind {
-                firsts[row[place]] += 1;
-                row[..=place].rotate_right(1);
+            if let Some(position) = most_behind {
+                first_counts[row[position]] += 1;
+                row[..=position].rotate_right(1);
             }
         }
     }
@@ -302,7 +302,7 @@ impl Hops {
             }
         }
         let (edges, stale) = (vec![None; nodes * nodes], (0..nodes).collect());
-        let mut hops = Self { nodes, edges, held, barred: BTreeSet::new(), stale };
+        let mut hops = Self { nodes, edges, held, excluded: BTreeSet::new(), stale };
         hops.refresh(plan, before);
         hops
     }
@@ -332,12 +332,12 @@ impl Hops {
             self.stale.insert(hop.old);
             self.stale.extend(&rows[hop.partition]);
         }
-        let barred = std::mem::take(&mut self.barred);
+        let barred = std::mem::take(&mut self.excluded);
         self.stale.extend(barred.iter().map(|hop| hop.old));
     }
 
-    fn bar(&mut self, hop: Hop) {
-        self.barred.insert(hop);
+    fn exclude(&mut self, hop: Hop) {
+        self.excluded.insert(hop);
         self.stale.insert(hop.old);
     }
 
@@ -355,7 +355,7 @@ impl Hops {
         let mut edges: Vec<Option<Edge>> = vec![None; self.nodes];
         let fits = |partition: usize, new: usize| {
             plan.fits(partition, Some(old), new)
-                && !self.barred.contains(&Hop { partition, old, new })
+                && !self.excluded.contains(&Hop { partition, old, new })
         };
         let (stayed, moved): (Vec<usize>, Vec<usize>) =
             self.held[old].iter().partition(|partition| before[**partition].contains(&old));
@@ -367,13 +367,13 @@ impl Hops {
                     }
                 }
             }
-            let mut open: Vec<usize> =
+            let mut unassigned: Vec<usize> =
                 (0..self.nodes).filter(|new| edges[*new].is_none()).collect();
             for partition in partitions {
-                if open.is_empty() {
+                if unassigned.is_empty() {
                     break;
                 }
-                open.retain(|new| {
+                unassigned.retain(|new| {
                     let found = fits(*partition, *new);
                     if found {
                         edges[*new] = Some((*partition, cost + 1));

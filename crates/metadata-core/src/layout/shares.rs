@@ -23,32 +23,32 @@ pub(super) struct Demand<'a> {
 /// The target replica count of each node. The counts add up to the total and admit a valid layout.
 pub(super) fn shares(demand: &Demand<'_>) -> Vec<usize> {
     let zones: Vec<Vec<usize>> = (0..demand.zones.iter().max().map_or(0, |last| last + 1))
-        .map(|zone| (0..demand.zones.len()).filter(|at| demand.zones[*at] == zone).collect())
+        .map(|zone| (0..demand.zones.len()).filter(|index| demand.zones[*index] == zone).collect())
         .collect();
     let capacity: Vec<usize> = zones
         .iter()
         .map(|members| members.len().min(demand.zone_copies_max) * demand.partitions)
         .collect();
     let filled = |members: &[usize], level: u128| -> usize {
-        members.iter().map(|at| demand.share_at(*at, level)).sum()
+        members.iter().map(|index| demand.share_at(*index, level)).sum()
     };
-    let all = demand.replicas * demand.partitions;
+    let total_replicas = demand.replicas * demand.partitions;
     let zone_at = |zone: usize, level| filled(&zones[zone], level).min(capacity[zone]);
     let total = |level| (0..zones.len()).map(|zone| zone_at(zone, level)).sum::<usize>();
-    let level = demand.highest_level(|level| total(level) <= all);
-    let mut of_zone: Vec<usize> = (0..zones.len()).map(|zone| zone_at(zone, level)).collect();
+    let level = demand.highest_level(|level| total(level) <= total_replicas);
+    let mut zone_targets: Vec<usize> = (0..zones.len()).map(|zone| zone_at(zone, level)).collect();
     let held: Vec<usize> =
-        zones.iter().map(|members| members.iter().map(|at| demand.held[*at]).sum()).collect();
-    distribute_remainder(&mut of_zone, &capacity, &held, all);
+        zones.iter().map(|members| members.iter().map(|index| demand.held[*index]).sum()).collect();
+    distribute_remainder(&mut zone_targets, &capacity, &held, total_replicas);
 
     let mut shares = vec![0; demand.weights.len()];
-    for (members, wanted) in zones.iter().zip(of_zone) {
+    for (members, wanted) in zones.iter().zip(zone_targets) {
         let level = demand.highest_level(|level| filled(members, level) <= wanted);
-        let mut own: Vec<usize> = members.iter().map(|at| demand.share_at(*at, level)).collect();
-        let held: Vec<usize> = members.iter().map(|at| demand.held[*at]).collect();
-        distribute_remainder(&mut own, &vec![demand.partitions; members.len()], &held, wanted);
-        for (at, share) in members.iter().zip(own) {
-            shares[*at] = share;
+        let mut node_targets: Vec<usize> = members.iter().map(|index| demand.share_at(*index, level)).collect();
+        let held: Vec<usize> = members.iter().map(|index| demand.held[*index]).collect();
+        distribute_remainder(&mut node_targets, &vec![demand.partitions; members.len()], &held, wanted);
+        for (index, share) in members.iter().zip(node_targets) {
+            shares[*index] = share;
         }
     }
     shares
@@ -78,16 +78,16 @@ impl Demand<'_> {
 /// Raises the `given` counts one at a time until they add up to `wanted`. Nodes or zones that already hold more than
 /// their count go first, which avoids moves.
 fn distribute_remainder(given: &mut [usize], capacity: &[usize], held: &[usize], wanted: usize) {
-    let mut rest = wanted.saturating_sub(given.iter().sum());
+    let mut remainder = wanted.saturating_sub(given.iter().sum());
     let mut order: Vec<usize> = (0..given.len()).collect();
-    order.sort_by_key(|at| held[*at] <= given[*at]);
+    order.sort_by_key(|index| held[*index] <= given[*index]);
     let mut made_progress = true;
-    while rest > 0 && made_progress {
+    while remainder > 0 && made_progress {
         made_progress = false;
-        for at in &order {
-            if rest > 0 && given[*at] < capacity[*at] {
-                given[*at] += 1;
-                rest -= 1;
+        for index in &order {
+            if remainder > 0 && given[*index] < capacity[*index] {
+                given[*index] += 1;
+                remainder -= 1;
                 made_progress = true;
             }
         }

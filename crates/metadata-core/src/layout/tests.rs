@@ -31,8 +31,8 @@ fn replicas_spread_by_zone_and_weight() {
             counts[usize::from(holder.as_bytes()[0])] += 1;
         }
     }
-    for at in 0..3 {
-        let (light, heavy) = (counts[at], counts[at + 3]);
+    for index in 0..3 {
+        let (light, heavy) = (counts[index], counts[index + 3]);
         assert!(heavy.abs_diff(2 * light) <= 4, "{counts:?}");
     }
 }
@@ -46,7 +46,7 @@ fn layout_requires_at_least_one_node() {
 
 
 /// A layout with 2^10 partitions, to keep the tests fast.
-fn small(nodes: &[StorageNode]) -> Layout {
+fn small_layout(nodes: &[StorageNode]) -> Layout {
     first_of(10, nodes).expect("there are nodes")
 }
 
@@ -68,20 +68,20 @@ fn expected(nodes: &[StorageNode], partitions: usize) -> Vec<f64> {
     let zone_capacity = (1 + copies.saturating_sub(zones.len())) as f64 * partitions;
     let total: f64 = weighted.map(|node| f64::from(node.weight)).sum();
     let mut allocated = vec![0.0; nodes.len()];
-    let mut rest = copies as f64 * partitions;
-    while rest > 0.5 {
-        let before = rest;
-        for at in 0..nodes.len() {
+    let mut remaining = copies as f64 * partitions;
+    while remaining > 0.5 {
+        let before = remaining;
+        for index in 0..nodes.len() {
             let in_zone: f64 = (0..nodes.len())
-                .filter(|other| nodes[*other].zone == nodes[at].zone)
+                .filter(|other| nodes[*other].zone == nodes[index].zone)
                 .map(|other| allocated[other])
                 .sum();
-            let capacity = (partitions - allocated[at]).min(zone_capacity - in_zone).max(0.0);
-            let drop = (f64::from(nodes[at].weight) / total * partitions / 200.0).min(capacity);
-            allocated[at] += drop;
-            rest -= drop;
+            let capacity = (partitions - allocated[index]).min(zone_capacity - in_zone).max(0.0);
+            let drop = (f64::from(nodes[index].weight) / total * partitions / 200.0).min(capacity);
+            allocated[index] += drop;
+            remaining -= drop;
         }
-        assert!(rest < before, "no capacity is left");
+        assert!(remaining < before, "no capacity is left");
     }
     allocated
 }
@@ -104,18 +104,18 @@ fn check(current: &Layout, nodes: &[StorageNode]) -> Layout {
     zones.dedup();
     let copies = weighted.len().min(3);
     for partition in layout.partitions() {
-        let mut of_row: Vec<&str> = layout.holders(partition).map(zone).collect();
-        assert_eq!(of_row.len(), copies);
-        of_row.sort_unstable();
-        of_row.dedup();
-        assert_eq!(of_row.len(), copies.min(zones.len()), "partition {}", partition.number());
+        let mut replica_zones: Vec<&str> = layout.holders(partition).map(zone).collect();
+        assert_eq!(replica_zones.len(), copies);
+        replica_zones.sort_unstable();
+        replica_zones.dedup();
+        assert_eq!(replica_zones.len(), copies.min(zones.len()), "partition {}", partition.number());
     }
     let partitions = layout.partitions().count();
     let loads = loads(&layout, nodes);
-    for (at, expected) in expected(nodes, partitions).iter().enumerate() {
-        let off = (loads[at] as f64 - expected).abs();
+    for (index, expected) in expected(nodes, partitions).iter().enumerate() {
+        let deviation = (loads[index] as f64 - expected).abs();
         let tolerance = nodes.len() as f64 + partitions as f64 / 100.0;
-        assert!(off <= tolerance, "node {at} holds {} of {expected}: {nodes:?}", loads[at]);
+        assert!(deviation <= tolerance, "node {index} holds {} of {expected}: {nodes:?}", loads[index]);
     }
     layout
 }
@@ -138,19 +138,19 @@ fn min_moves(current: &Layout, next: &Layout, nodes: &[StorageNode]) -> usize {
     let (first_partition, first_zone) = (2 + nodes.len(), 2 + nodes.len() + partitions.len());
     let mut flow = Flow::new(first_zone + partitions.len() * names.len());
     let loads = loads(next, nodes).into_iter().enumerate();
-    let of_node: Vec<usize> = loads.map(|(at, load)| flow.edge(0, 2 + at, load, 0)).collect();
+    let node_edges: Vec<usize> = loads.map(|(index, load)| flow.edge(0, 2 + index, load, 0)).collect();
     for (number, partition) in partitions.iter().enumerate() {
-        let of_partition = flow.edge(first_partition + number, 1, copies, 0);
+        let partition_edge = flow.edge(first_partition + number, 1, copies, 0);
         for zone in 0..names.len() {
             let vertex = first_zone + number * names.len() + zone;
-            let of_zone = flow.edge(vertex, first_partition + number, in_zone, 0);
-            for (at, node) in nodes.iter().enumerate() {
+            let zone_edge = flow.edge(vertex, first_partition + number, in_zone, 0);
+            for (index, node) in nodes.iter().enumerate() {
                 if node.zone == names[zone] {
                     let stays = current.holds(node.id, *partition);
-                    let edge = flow.edge(2 + at, vertex, 1, i32::from(!stays));
+                    let edge = flow.edge(2 + index, vertex, 1, i32::from(!stays));
                     if stays {
                         // Zero-cost flow is already minimal, so start augmenting from it.
-                        flow.push(&[of_node[at], edge, of_zone, of_partition]);
+                        flow.push(&[node_edges[index], edge, zone_edge, partition_edge]);
                     }
                 }
             }
@@ -194,17 +194,17 @@ impl Flow {
         let mut total = 0;
         loop {
             let mut distances = vec![i32::MAX; self.out.len()];
-            let mut by = vec![usize::MAX; self.out.len()];
-            let mut waiting = std::collections::VecDeque::from([0]);
+            let mut incoming_edge = vec![usize::MAX; self.out.len()];
+            let mut queue = std::collections::VecDeque::from([0]);
             distances[0] = 0;
-            while let Some(at) = waiting.pop_front() {
-                for edge in &self.out[at] {
+            while let Some(index) = queue.pop_front() {
+                for edge in &self.out[index] {
                     let (to, capacity, cost) = self.edges[*edge];
-                    if capacity > 0 && distances[at] + cost < distances[to] {
-                        distances[to] = distances[at] + cost;
-                        by[to] = *edge;
+                    if capacity > 0 && distances[index] + cost < distances[to] {
+                        distances[to] = distances[index] + cost;
+                        incoming_edge[to] = *edge;
                         // Visit relaxed vertices first, because these paths are short.
-                        waiting.push_front(to);
+                        queue.push_front(to);
                     }
                 }
             }
@@ -212,10 +212,10 @@ impl Flow {
                 return usize::try_from(total).expect("the total cost is non-negative");
             }
             total += distances[1];
-            let (mut path, mut at) = (Vec::new(), 1);
-            while at != 0 {
-                path.push(by[at]);
-                at = self.edges[by[at] ^ 1].0;
+            let (mut path, mut index) = (Vec::new(), 1);
+            while index != 0 {
+                path.push(incoming_edge[index]);
+                index = self.edges[incoming_edge[index] ^ 1].0;
             }
             self.push(&path);
         }
@@ -248,7 +248,7 @@ proptest! {
         before in cluster(),
         changes in prop::collection::vec(cluster(), 1..3),
     ) {
-        let mut layout = small(&before);
+        let mut layout = small_layout(&before);
         assert_eq!(movement(&layout, &check(&layout, &before)), Movement::default());
         for nodes in &changes {
             layout = check(&layout, nodes);
@@ -263,14 +263,14 @@ proptest! {
         zone in prop::sample::select(&["a", "b", "c", "d", "e"][..]),
         weight in 0u32..4,
     ) {
-        let current = check(&small(&nodes), &nodes);
+        let current = check(&small_layout(&nodes), &nodes);
         let mut joined = nodes.clone();
         joined.push(node(100, zone, weight.max(1)));
         let mut left = nodes.clone();
         left.remove(which.index(nodes.len()));
-        let mut weighed = nodes.clone();
-        weighed[which.index(nodes.len())].weight = weight;
-        for changed in [joined, left, weighed] {
+        let mut reweighted = nodes.clone();
+        reweighted[which.index(nodes.len())].weight = weight;
+        for changed in [joined, left, reweighted] {
             if changed.iter().all(|node| node.weight == 0) {
                 continue;
             }
@@ -285,7 +285,7 @@ proptest! {
 #[test]
 fn unchanged_nodes_move_nothing() {
     let nodes: Vec<StorageNode> = (1..=5).map(|number| node(number, "", 2)).collect();
-    let current = check(&small(&nodes), &nodes);
+    let current = check(&small_layout(&nodes), &nodes);
     assert_eq!(movement(&current, &check(&current, &nodes)), Movement::default());
 }
 
@@ -293,13 +293,13 @@ fn unchanged_nodes_move_nothing() {
 #[test]
 fn join_or_leave_moves_only_own_share() {
     let nodes: Vec<StorageNode> = (1..=4).map(|number| node(number, "", 1)).collect();
-    let three = small(&nodes[..3]);
+    let three = small_layout(&nodes[..3]);
     let four = check(&three, &nodes);
     assert_eq!(loads(&four, &nodes), [768; 4]);
     assert_eq!(movement(&three, &four), Movement { partitions: 768, copies: 768 });
-    let back = check(&four, &nodes[..3]);
-    assert_eq!(movement(&four, &back), Movement { partitions: 768, copies: 768 });
-    assert_eq!(loads(&back, &nodes), [1024, 1024, 1024, 0]);
+    let after_leave = check(&four, &nodes[..3]);
+    assert_eq!(movement(&four, &after_leave), Movement { partitions: 768, copies: 768 });
+    assert_eq!(loads(&after_leave, &nodes), [1024, 1024, 1024, 0]);
 }
 
 /// Many nodes in several zones exercise paths and cycles, several per round.
@@ -307,10 +307,10 @@ fn join_or_leave_moves_only_own_share() {
 fn large_cluster_change_moves_minimum() {
     let zones = ["a", "b", "c", "d", "e"];
     let fleet = |count: u8, weight: fn(u8) -> u32| -> Vec<StorageNode> {
-        (0..count).map(|at| node(at, zones[usize::from(at % 5)], weight(at))).collect()
+        (0..count).map(|index| node(index, zones[usize::from(index % 5)], weight(index))).collect()
     };
-    for nodes in [fleet(10, |_| 1), fleet(40, |_| 1), fleet(40, |at| 1 + u32::from(at % 3))] {
-        let current = small(&nodes);
+    for nodes in [fleet(10, |_| 1), fleet(40, |_| 1), fleet(40, |index| 1 + u32::from(index % 3))] {
+        let current = small_layout(&nodes);
         let mut joined = nodes.clone();
         joined.push(node(100, "a", 1));
         let left = nodes[1..].to_vec();
@@ -327,8 +327,8 @@ fn large_cluster_change_moves_minimum() {
 fn node_shares_partitions_with_many_others() {
     let zones = ["a", "b", "c", "d", "e"];
     let nodes: Vec<StorageNode> =
-        (0..100).map(|at| node(at, zones[usize::from(at % 5)], 1)).collect();
-    let (lost, layout) = (nodes[0].id, small(&nodes));
+        (0..100).map(|index| node(index, zones[usize::from(index % 5)], 1)).collect();
+    let (lost, layout) = (nodes[0].id, small_layout(&nodes));
     let after = next(&layout, &nodes[1..]).expect("there are nodes");
     let of_lost = || layout.partitions().filter(|partition| layout.holds(lost, *partition));
     let siblings: BTreeSet<NodeId> =
@@ -349,7 +349,7 @@ fn node_shares_partitions_with_many_others() {
 #[test]
 fn replica_count_follows_node_count() {
     let nodes: Vec<StorageNode> = (1..=3).map(|number| node(number, "", 1)).collect();
-    let mut layout = small(&nodes[..1]);
+    let mut layout = small_layout(&nodes[..1]);
     for count in [1, 2, 3, 2, 1] {
         layout = check(&layout, &nodes[..count]);
         assert_eq!(loads(&layout, &nodes[..count]), vec![1024; count]);
@@ -361,7 +361,7 @@ fn replica_count_follows_node_count() {
 #[test]
 fn first_position_is_balanced() {
     let nodes: Vec<StorageNode> = (1..=4).map(|number| node(number, "", 1)).collect();
-    let layout = check(&small(&nodes[..3]), &nodes);
+    let layout = check(&small_layout(&nodes[..3]), &nodes);
     for node in &nodes {
         let first = |partition| layout.holders(partition).next() == Some(node.id);
         let firsts = layout.partitions().filter(|partition| first(*partition)).count();

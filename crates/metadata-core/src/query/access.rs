@@ -78,22 +78,22 @@ impl FoundVault {
         let members: Vec<Member> = parse(Table::AccessRecords, &self.record.payload)?;
         let keys: Vec<MemberKey> = parse(Table::AccessRecords, &self.keys)?;
         let sealed_to = |user: &PrincipalId| {
-            let at = members.binary_search_by_key(user, |member| member.principal).ok()?;
-            keys.get(at).map(|key| key.sealed.clone()).filter(|sealed| !sealed.is_empty())
+            let index = members.binary_search_by_key(user, |member| member.principal).ok()?;
+            keys.get(index).map(|key| key.sealed.clone()).filter(|sealed| !sealed.is_empty())
         };
         let now = log_time(tables)?;
         let is_unexpired = |until: Option<LogTime>| until.is_none_or(|until| until > now);
-        let own = members.iter().find(|member| member.principal == user);
-        let mut highest = own.filter(|own| is_unexpired(own.until)).map(|own| own.role);
+        let direct_grant = members.iter().find(|member| member.principal == user);
+        let mut highest = direct_grant.filter(|direct_grant| is_unexpired(direct_grant.until)).map(|direct_grant| direct_grant.role);
         let mut found =
             FoundKeys { sealed: sealed_to(&user).unwrap_or_default(), ..Default::default() };
         for group in self.groups.iter().filter(|group| is_unexpired(group.until)) {
-            let Some(joined) = access::group_membership(tables, user, group)? else { continue };
+            let Some(membership) = access::group_membership(tables, user, group)? else { continue };
             let Some(home) = shared_vault(tables, &group.home)? else { continue };
             let ListedGroup { principal, role, until, .. } = *group;
-            let place = AccessEntry { principal, role, until }.through_group(user, joined.role);
-            if Some(place.role) > highest {
-                highest = Some(place.role);
+            let grant = AccessEntry { principal, role, until }.through_group(user, membership.role);
+            if Some(grant.role) > highest {
+                highest = Some(grant.role);
                 found.cited_group = Some(home.record);
             }
             if found.sealed.is_empty()
@@ -145,14 +145,14 @@ pub fn vaults(
     principal: PrincipalId,
     inode: &InodeId,
 ) -> Result<Vec<FoundVault>, QueryError> {
-    let place = locate_any(tables, inode)?;
+    let location = locate_any(tables, inode)?;
     // A group's administrators see every list in its home.
-    if !access::owns(tables, principal, &place.home)? {
+    if !access::owns(tables, principal, &location.home)? {
         super::readable(tables, principal, inode)?;
     }
-    let mut vaults = Vec::with_capacity(place.vaults.len());
+    let mut vaults = Vec::with_capacity(location.vaults.len());
     let mut is_restricted = false;
-    for vault in &place.vaults {
+    for vault in &location.vaults {
         if is_restricted && super::readable(tables, principal, vault).is_err() {
             break;
         }
@@ -182,9 +182,9 @@ pub(super) fn vault_with_keys(
     let record = FoundLeaf { at: row.at, hash: row.hash, payload: row.payload, time: row.time };
     let (keys, since) = (row.second_payload, state.since);
     let previous_keys = keys_before(tables, vault, state.epoch, count)?;
-    let place = locate_any(tables, vault)?;
+    let location = locate_any(tables, vault)?;
     let is_root_key_current =
-        access::is_root_key_current(tables, &place, &state, log_time(tables)?)?;
+        access::is_root_key_current(tables, &location, &state, log_time(tables)?)?;
     let mut renewals = Vec::new();
     for user in &state.renewed {
         renewals.extend(super::renewals(tables, user)?);
@@ -264,9 +264,9 @@ pub fn shared_with(
         let access: AccessRow = parse(Table::Access, &value)?;
         let is_expired = access.until.is_some_and(|until| until <= now);
         // Deleted vaults are omitted.
-        let place = crate::apply::tree::locate_live(tables, &vault, None).ok();
-        let exists = place.is_some();
-        let owns = place.map_or(Ok(false), |place| access::owns(tables, caller, &place.home))?;
+        let location = crate::apply::tree::locate_live(tables, &vault, None).ok();
+        let exists = location.is_some();
+        let owns = location.map_or(Ok(false), |location| access::owns(tables, caller, &location.home))?;
         let is_visible = is_member
             || owns
             || matches!(reader(tables, caller, &vault), Ok(Reader { role: Role::Admin, .. }));
@@ -420,11 +420,11 @@ pub(super) fn reader(
     principal: PrincipalId,
     inode: &InodeId,
 ) -> Result<Reader, QueryError> {
-    let place = locate_any(tables, inode)?;
-    let reader = access::reader(tables, principal, &place, log_time(tables)?)?;
+    let location = locate_any(tables, inode)?;
+    let reader = access::reader(tables, principal, &location, log_time(tables)?)?;
     let reader = reader.ok_or(QueryError::Denied)?;
     // Hide subtrees that were removed before the principal gained access.
-    for level in place.levels.iter().filter(|level| reader.since > 0 && !level.is_linked) {
+    for level in location.levels.iter().filter(|level| reader.since > 0 && !level.is_linked) {
         let state = inode_state(tables, &level.inode)?.ok_or(QueryError::NotFound)?;
         let last = last_name(tables, &level.inode, &state)?;
         let ended = last.map(|(_, row)| row.ended()).transpose()?.flatten();

@@ -6,7 +6,7 @@ use coffer_model::object::{EntryLeaf, EntryState, HeadLeaf, Kind, LeafHash, Sess
 use coffer_model::session::{Certificate, CertificateHash};
 use coffer_model::time::LogTime;
 
-use super::past::all_before;
+use super::past::intervals_before;
 use super::{access_record, belongs_to, log_time};
 use crate::access;
 use crate::apply::{is_session_valid, suspension};
@@ -28,7 +28,7 @@ pub fn existed_at(tables: &impl Tables, file: &InodeId, time: LogTime) -> Result
 pub fn replaced_by(tables: &impl Tables, file: &InodeId) -> Result<Option<InodeId>, TableError> {
     let state: Option<InodeState> = load(tables, Table::Inodes, file.as_bytes())?;
     let Some(name) = state.and_then(|state| state.parent) else { return Ok(None) };
-    Ok(match all_before(tables, &name, None, 2)?.as_slice() {
+    Ok(match intervals_before(tables, &name, None, 2)?.as_slice() {
         [current, previous] if previous.leaf.inode != *file => {
             let ended = previous.ended.as_ref().map(|ended| ended.at);
             (ended == Some(current.began_at())).then_some(previous.leaf.inode)

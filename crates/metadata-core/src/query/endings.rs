@@ -27,10 +27,10 @@ pub fn endings(
     names: &BTreeSet<(InodeId, LeafHash)>,
     from: u64,
 ) -> Result<(Vec<Event>, Option<u64>), QueryError> {
-    let mut covering = BTreeSet::new();
+    let mut ancestors = BTreeSet::new();
     for directory in names.iter().map(|(directory, _)| *directory).collect::<BTreeSet<_>>() {
-        covering.extend(whereabouts(tables, principal, &directory)?.above);
-        covering.insert(directory);
+        ancestors.extend(whereabouts(tables, principal, &directory)?.above);
+        ancestors.insert(directory);
     }
     let start = op_key(OpRef { sequence: from, index: 0 });
     let rows = tables.scan(Table::LogOps, &start, &[u8::MAX; 11], SCANNED_MAX)?;
@@ -41,7 +41,7 @@ pub fn endings(
         let op: Op = parse(Table::LogOps, &parse::<LoggedOp>(Table::LogOps, value)?.op)?;
         let is_wanted = match &op {
             Op::RequestPurge { target, .. } => {
-                let covers = covering.contains(&target.directory);
+                let covers = ancestors.contains(&target.directory);
                 purges += usize::from(covers);
                 covers && purges <= PURGES_MAX
             }
@@ -51,7 +51,7 @@ pub fn endings(
             }),
         };
         if is_wanted {
-            found.extend(if_applied(tables, at)?);
+            found.extend(event_if_applied(tables, at)?);
         }
     }
     // The next page repeats the last bundle, which may be incomplete here.
@@ -65,7 +65,7 @@ fn parse_op_key(key: &[u8]) -> Result<OpRef, TableError> {
     Ok(OpRef { sequence: u64::from_be_bytes(*sequence), index: u16::from_be_bytes(*index) })
 }
 
-fn if_applied(tables: &impl Tables, at: OpRef) -> Result<Option<Event>, TableError> {
+fn event_if_applied(tables: &impl Tables, at: OpRef) -> Result<Option<Event>, TableError> {
     let entry: Option<LogEntry> = load(tables, Table::Log, &at.sequence.to_be_bytes())?;
     let is_applied =
         |outcomes: &Outcomes| outcomes.get(usize::from(at.index)).is_some_and(Result::is_ok);

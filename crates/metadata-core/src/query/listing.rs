@@ -18,7 +18,7 @@ pub fn list(
     directory: &InodeId,
     after: Option<&NameTag>,
     limit: usize,
-    want: &Want,
+    fields: &Want,
     deleted: bool,
 ) -> Result<(Vec<FoundEntry>, Option<NameTag>), QueryError> {
     let reader = readable(tables, principal, directory)?;
@@ -30,7 +30,7 @@ pub fn list(
         let (rows, next) = rows_after(tables, directory, after.as_ref(), limit, deleted)?;
         rows_read += rows.len();
         for (tag, row) in rows {
-            let shown = match row.leaf.state {
+            let is_visible = match row.leaf.state {
                 EntryState::Live => true,
                 // Hide an item that was purged under another name, or whose last directory is being purged.
                 EntryState::Deleted => {
@@ -40,16 +40,16 @@ pub fn list(
                 }
                 EntryState::Moved { .. } => false,
             };
-            if shown {
+            if is_visible {
                 let key = EntryKey { directory: *directory, tag };
                 let is_hidden = entry_access(tables, principal, &row.leaf, reader)?.is_none();
-                let want = if is_hidden { &Want::default() } else { want };
-                let mut found = entry(tables, key, row, want)?;
+                let fields = if is_hidden { &Want::default() } else { fields };
+                let mut found = entry(tables, key, row, fields)?;
                 found.vault = found.vault.filter(|_| !is_hidden);
                 entries.push(found);
                 if entries.len() == limit {
-                    let more = !rows_after(tables, directory, Some(&tag), 1, deleted)?.0.is_empty();
-                    return Ok((entries, more.then_some(tag)));
+                    let has_more = !rows_after(tables, directory, Some(&tag), 1, deleted)?.0.is_empty();
+                    return Ok((entries, has_more.then_some(tag)));
                 }
             }
         }
@@ -78,21 +78,21 @@ fn rows_after(
     };
     let sources: &[Table] =
         if deleted { &[Table::Entries, Table::Removed] } else { &[Table::Entries] };
-    let (mut rows, mut reached) = (NameRows::new(), None::<NameTag>);
+    let (mut rows, mut batch_end) = (NameRows::new(), None::<NameTag>);
     for table in sources {
         let found = tables.scan(*table, &from, &end, limit)?;
         if found.len() == limit {
             let last = found.last().map(|(key, _)| entry_tag(key)).transpose()?;
             // This table may have unread rows, so the merged batch must end at its last tag.
-            reached = reached.min(last).or(reached).or(last);
+            batch_end = batch_end.min(last).or(batch_end).or(last);
         }
         for (key, value) in found {
             rows.push((entry_tag(&key)?, parse(*table, &value)?));
         }
     }
-    rows.retain(|(tag, _)| reached.is_none_or(|reached| *tag <= reached));
+    rows.retain(|(tag, _)| batch_end.is_none_or(|batch_end| *tag <= batch_end));
     rows.sort_unstable_by_key(|(tag, _)| *tag);
-    Ok((rows, reached))
+    Ok((rows, batch_end))
 }
 
 pub(super) fn entry_tag(key: &[u8]) -> Result<NameTag, TableError> {

@@ -37,7 +37,7 @@ pub struct Holding {
 
 impl Holding {
     pub(crate) fn of(row: Row<EntryLeaf>) -> Result<Self, TableError> {
-        let note = row.note()?;
+        let entry_history = row.note()?;
         let leaf = EntryLeaf { state: EntryState::Live, ..row.leaf.clone() };
         let found_end = |end: IntervalBound| FoundLeaf {
             at: end.at,
@@ -45,19 +45,19 @@ impl Holding {
             payload: Vec::new(),
             time: end.time,
         };
-        let (other, first) = (note.other_end.map(found_end), note.first.map(found_end));
+        let (other_end, first) = (entry_history.other_end.map(found_end), entry_history.first.map(found_end));
         let is_live = row.leaf.state == EntryState::Live;
-        let itself = found(row);
-        let (began, ended) = match other {
-            other if is_live => (itself, other),
+        let row_leaf = found(row);
+        let (began, ended) = match other_end {
+            other_end if is_live => (row_leaf, other_end),
             Some(began) => {
-                let payload = itself.payload.clone();
-                (FoundLeaf { payload, ..began }, Some(FoundLeaf { payload: Vec::new(), ..itself }))
+                let payload = row_leaf.payload.clone();
+                (FoundLeaf { payload, ..began }, Some(FoundLeaf { payload: Vec::new(), ..row_leaf }))
             }
             // A tombstone that has not been migrated yet.
-            None => (itself.clone(), Some(FoundLeaf { payload: Vec::new(), ..itself })),
+            None => (row_leaf.clone(), Some(FoundLeaf { payload: Vec::new(), ..row_leaf })),
         };
-        Ok(Self { leaf, began, first, ended, before: note.before })
+        Ok(Self { leaf, began, first, ended, before: entry_history.before })
     }
 
     /// The op that linked the inode under this name.
@@ -127,28 +127,28 @@ pub fn holdings(
     if key.tag == ATTRS_TAG {
         return Ok((Vec::new(), None));
     }
-    let mut held = all_before(tables, key, before, limit + 1)?;
-    held.retain(|held| held.ended.as_ref().is_none_or(|ended| ended.at.sequence >= since));
-    let more = held.len() > limit;
-    held.truncate(limit);
-    let next = held.last().filter(|_| more).map(|last| last.began_at());
-    Ok((held, next))
+    let mut intervals = intervals_before(tables, key, before, limit + 1)?;
+    intervals.retain(|intervals| intervals.ended.as_ref().is_none_or(|ended| ended.at.sequence >= since));
+    let has_more = intervals.len() > limit;
+    intervals.truncate(limit);
+    let next = intervals.last().filter(|_| has_more).map(|last| last.began_at());
+    Ok((intervals, next))
 }
 
-pub(super) fn all_before(
+pub(super) fn intervals_before(
     tables: &impl Tables,
     key: &EntryKey,
     before: Option<OpRef>,
     limit: usize,
 ) -> Result<Vec<Holding>, TableError> {
-    let is_before = |holding: &Holding| before.is_none_or(|before| holding.began_at() < before);
-    let mut held = Vec::new();
+    let is_before = |interval: &Holding| before.is_none_or(|before| interval.began_at() < before);
+    let mut intervals = Vec::new();
     for table in [Table::Entries, Table::Removed] {
-        if held.len() >= limit {
-            return Ok(held);
+        if intervals.len() >= limit {
+            return Ok(intervals);
         }
         let row: Option<Row<EntryLeaf>> = load(tables, table, &entry_key(key))?;
-        held.extend(row.map(Holding::of).transpose()?.filter(is_before));
+        intervals.extend(row.map(Holding::of).transpose()?.filter(is_before));
     }
     // Skip the row that began at `before` itself.
     let from = match before {
@@ -156,17 +156,17 @@ pub(super) fn all_before(
         None => entry_key(key),
     };
     let end = after_prefix(&entry_key(key));
-    let rows = tables.scan(Table::Former, &from, &end, limit.saturating_sub(held.len()))?;
+    let rows = tables.scan(Table::Former, &from, &end, limit.saturating_sub(intervals.len()))?;
     for (_, value) in rows {
-        held.push(Holding::of(parse(Table::Former, &value)?)?);
+        intervals.push(Holding::of(parse(Table::Former, &value)?)?);
     }
-    Ok(held)
+    Ok(intervals)
 }
 
 /// The inode to which a name pointed at a revision, unless it was purged.
-fn held_at(tables: &impl Tables, key: &EntryKey, at: u64) -> Result<Option<Holding>, TableError> {
+fn interval_at(tables: &impl Tables, key: &EntryKey, at: u64) -> Result<Option<Holding>, TableError> {
     let before = OpRef { sequence: at, index: 0 };
-    let last = all_before(tables, key, Some(before), 1)?.into_iter().next();
+    let last = intervals_before(tables, key, Some(before), 1)?.into_iter().next();
     let Some(last) = last.filter(|last| last.was_live_at(at)) else { return Ok(None) };
     let inode = &last.leaf.inode;
     let is_kept = tables.get(Table::Inodes, inode.as_bytes())?.is_some()
@@ -180,29 +180,29 @@ pub fn walk_at(
     principal: PrincipalId,
     directory: &InodeId,
     tags: &[NameTag],
-    want: &Want,
-    at: u64,
+    fields: &Want,
+    revision: u64,
 ) -> Result<Vec<FoundEntry>, QueryError> {
-    check_revision(tables, at)?;
-    check_access_at(readable(tables, principal, directory)?, at)?;
+    check_revision(tables, revision)?;
+    check_access_at(readable(tables, principal, directory)?, revision)?;
     let mut steps = Vec::with_capacity(tags.len());
     let mut directory = *directory;
     for (number, tag) in tags.iter().enumerate() {
         let key = EntryKey { directory, tag: *tag };
-        let Some(held) = held_at(tables, &key, at)? else { break };
-        directory = held.leaf.inode;
-        let want = if number + 1 == tags.len() { *want } else { Want::default() };
-        if held.leaf.is_vault_root() {
+        let Some(interval) = interval_at(tables, &key, revision)? else { break };
+        directory = interval.leaf.inode;
+        let fields = if number + 1 == tags.len() { *fields } else { Want::default() };
+        if interval.leaf.is_vault_root() {
             match readable(tables, principal, &directory) {
-                Ok(reader) => check_access_at(reader, at)?,
+                Ok(reader) => check_access_at(reader, revision)?,
                 Err(QueryError::Denied) => {
-                    steps.push(FoundEntry { vault: None, ..held.entry(tables, key)? });
+                    steps.push(FoundEntry { vault: None, ..interval.entry(tables, key)? });
                     break;
                 }
                 Err(error) => return Err(error),
             }
         }
-        let step = entry_at(tables, key, held, &want, at)?;
+        let step = entry_at(tables, key, interval, &fields, revision)?;
         if step.is_purged {
             return Err(QueryError::Purged);
         }
@@ -218,35 +218,35 @@ pub fn list_at(
     directory: &InodeId,
     after: Option<&NameTag>,
     limit: usize,
-    want: &Want,
-    at: u64,
+    fields: &Want,
+    revision: u64,
 ) -> Result<(Vec<FoundEntry>, Option<NameTag>), QueryError> {
-    check_revision(tables, at)?;
+    check_revision(tables, revision)?;
     let reader = readable(tables, principal, directory)?;
-    check_access_at(reader, at)?;
+    check_access_at(reader, revision)?;
     tree::directory(tables, directory)?;
-    let mut names = Names::after(directory, after.copied().unwrap_or(ATTRS_TAG));
+    let mut names = NameIterator::after(directory, after.copied().unwrap_or(ATTRS_TAG));
     let mut entries = Vec::new();
     while let Some(tag) = names.next(tables)? {
         let key = EntryKey { directory: *directory, tag };
-        if let Some(held) = held_at(tables, &key, at)? {
-            let inside = entry_access(tables, principal, &held.leaf, reader)?;
-            let is_hidden = inside.is_none_or(|reader| at < reader.since);
-            let want = if is_hidden { &Want::default() } else { want };
-            let mut found = entry_at(tables, key, held, want, at)?;
+        if let Some(interval) = interval_at(tables, &key, revision)? {
+            let entry_reader = entry_access(tables, principal, &interval.leaf, reader)?;
+            let is_hidden = entry_reader.is_none_or(|reader| revision < reader.since);
+            let fields = if is_hidden { &Want::default() } else { fields };
+            let mut found = entry_at(tables, key, interval, fields, revision)?;
             found.vault = found.vault.filter(|_| !is_hidden);
             entries.push(found);
         }
         if entries.len() >= limit.max(1) || names.seen >= LISTED_ROWS_MAX {
-            let more = names.next(tables)?.is_some();
-            return Ok((entries, more.then_some(tag)));
+            let has_more = names.next(tables)?.is_some();
+            return Ok((entries, has_more.then_some(tag)));
         }
     }
     Ok((entries, None))
 }
 
 /// A merging iterator over a directory's current and past names, in tag order and without duplicates.
-struct Names {
+struct NameIterator {
     directory: InodeId,
     /// For each table: the prefetched tags in reverse order, and the cursor (`None` at the end).
     sources: [(Table, Vec<NameTag>, Option<NameTag>); 3],
@@ -256,7 +256,7 @@ struct Names {
 /// Keys prefetched per scan.
 const READ_AHEAD: usize = 64;
 
-impl Names {
+impl NameIterator {
     fn after(directory: &InodeId, after: NameTag) -> Self {
         let of = |table| (table, Vec::new(), Some(after));
         let sources = [of(Table::Entries), of(Table::Removed), of(Table::Former)];
@@ -264,33 +264,33 @@ impl Names {
     }
 
     fn next(&mut self, tables: &impl Tables) -> Result<Option<NameTag>, TableError> {
-        let mut least: Option<NameTag> = None;
-        for (table, ahead, cursor) in &mut self.sources {
-            if ahead.is_empty()
+        let mut min_tag: Option<NameTag> = None;
+        for (table, prefetched, cursor) in &mut self.sources {
+            if prefetched.is_empty()
                 && let Some(after) = *cursor
             {
-                (*ahead, *cursor) = read_ahead(tables, *table, &self.directory, after)?;
+                (*prefetched, *cursor) = read_ahead(tables, *table, &self.directory, after)?;
             }
-            least = least.into_iter().chain(ahead.last().copied()).min();
+            min_tag = min_tag.into_iter().chain(prefetched.last().copied()).min();
         }
-        for (_, ahead, _) in &mut self.sources {
-            if ahead.last().copied() == least {
-                ahead.pop();
+        for (_, prefetched, _) in &mut self.sources {
+            if prefetched.last().copied() == min_tag {
+                prefetched.pop();
             }
         }
         self.seen += 1;
-        Ok(least)
+        Ok(min_tag)
     }
 }
 
-type Ahead = (Vec<NameTag>, Option<NameTag>);
+type TagBatch = (Vec<NameTag>, Option<NameTag>);
 
 fn read_ahead(
     tables: &impl Tables,
     table: Table,
     directory: &InodeId,
     after: NameTag,
-) -> Result<Ahead, TableError> {
+) -> Result<TagBatch, TableError> {
     let from = after_prefix(&entry_key(&EntryKey { directory: *directory, tag: after }));
     let rows = tables.scan(table, &from, &after_prefix(directory.as_bytes()), READ_AHEAD)?;
     let has_more = rows.len() == READ_AHEAD;
@@ -304,22 +304,22 @@ fn read_ahead(
 fn entry_at(
     tables: &impl Tables,
     key: EntryKey,
-    held: Holding,
-    want: &Want,
-    at: u64,
+    interval: Holding,
+    fields: &Want,
+    revision: u64,
 ) -> Result<FoundEntry, QueryError> {
-    let inode = held.leaf.inode;
-    let mut entry = held.entry(tables, key)?;
-    if want.attrs {
-        entry.attrs = attrs_at(tables, &inode, at)?.map(found);
+    let inode = interval.leaf.inode;
+    let mut entry = interval.entry(tables, key)?;
+    if fields.attrs {
+        entry.attrs = attrs_at(tables, &inode, revision)?.map(found);
         entry.is_purged = entry.attrs.is_none();
     }
-    if (want.head || want.to_slot > want.from_slot) && held.leaf.kind != Kind::Directory {
-        let Some(row) = head_at(tables, &inode, at)? else {
+    if (fields.head || fields.to_slot > fields.from_slot) && interval.leaf.kind != Kind::Directory {
+        let Some(row) = head_at(tables, &inode, revision)? else {
             return Ok(FoundEntry { is_purged: true, ..entry });
         };
         (entry.pages, entry.chunks) =
-            pages(tables, &inode, &row.leaf, want.from_slot, want.to_slot)?;
+            pages(tables, &inode, &row.leaf, fields.from_slot, fields.to_slot)?;
         entry.head = Some(found(row));
     }
     Ok(entry)
@@ -341,7 +341,7 @@ fn attrs_at(
     let rows = tables.scan(Table::Former, &from, &end, 1)?;
     let Some((_, value)) = rows.first() else { return Ok(None) };
     let row = parse(Table::Former, value)?;
-    let is_pruned = records::stored_end(&row)?.is_some_and(|end| end.at.sequence < at);
+    let is_pruned = records::stored_superseded_at(&row)?.is_some_and(|end| end.at.sequence < at);
     Ok((!is_pruned).then_some(row))
 }
 
@@ -360,12 +360,12 @@ fn head_at(
     let Some(row) = records::last_version(tables, inode, current.leaf.version, is_older)? else {
         return Ok(None);
     };
-    let is_pruned = records::stored_end(&row)?.is_some_and(|end| end.at.sequence < at);
+    let is_pruned = records::stored_superseded_at(&row)?.is_some_and(|end| end.at.sequence < at);
     Ok((!is_pruned).then_some(row))
 }
 
 /// The state of an inode, unless it was purged.
-pub(super) fn kept_state(
+pub(super) fn load_inode_state(
     tables: &impl Tables,
     inode: &InodeId,
 ) -> Result<Option<InodeState>, TableError> {

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use coffer_model::access::Member;
 use coffer_model::id::{InodeId, PrincipalId};
 
-use super::past::kept_state;
-use super::trash::{last_name, while_live};
+use super::past::load_inode_state;
+use super::trash::{last_name, last_live_entry};
 use super::{FoundEntry, QueryError, Want, is_denied, readable};
 use crate::access::{members_of, owner, owns, shared_vault, vaults_listing};
 use crate::apply::OpError;
@@ -36,36 +36,36 @@ pub fn path(
     principal: PrincipalId,
     inode: &InodeId,
 ) -> Result<FoundPath, QueryError> {
-    let place = locate_any(tables, inode)?;
-    let mut root = place.home;
+    let location = locate_any(tables, inode)?;
+    let mut root = location.home;
     match readable(tables, principal, inode) {
         Ok(_) => {
-            for vault in &place.vaults {
+            for vault in &location.vaults {
                 if is_denied(tables, principal, vault)? {
                     break;
                 }
                 root = *vault;
             }
         }
-        Err(QueryError::Denied) if owns(tables, principal, &place.home)? => {}
+        Err(QueryError::Denied) if owns(tables, principal, &location.home)? => {}
         Err(error) => return Err(error),
     }
     let mut steps = Vec::new();
-    for level in place.levels.iter().rev().skip_while(|level| level.inode != root).skip(1) {
-        let state = kept_state(tables, &level.inode)?.ok_or(QueryError::NotFound)?;
+    for level in location.levels.iter().rev().skip_while(|level| level.inode != root).skip(1) {
+        let state = load_inode_state(tables, &level.inode)?.ok_or(QueryError::NotFound)?;
         let (key, row) = last_name(tables, &level.inode, &state)?.ok_or(QueryError::NotFound)?;
         let is_hidden = state.vault && is_denied(tables, principal, &level.inode)?;
         let is_wanted = level.inode == *inode && !is_hidden;
-        let want = Want { attrs: is_wanted, head: is_wanted, ..Want::default() };
-        let step = while_live(tables, key, row, &want)?;
+        let fields = Want { attrs: is_wanted, head: is_wanted, ..Want::default() };
+        let step = last_live_entry(tables, key, row, &fields)?;
         if is_hidden {
             steps.push(FoundEntry { vault: None, ..step });
             break;
         }
         steps.push(step);
     }
-    let is_linked = place.levels.first().is_some_and(|level| level.is_linked);
-    let is_live = place.levels.iter().all(|level| level.is_linked);
+    let is_linked = location.levels.first().is_some_and(|level| level.is_linked);
+    let is_live = location.levels.iter().all(|level| level.is_linked);
     Ok(FoundPath { root, steps, is_linked, is_live })
 }
 
@@ -79,11 +79,11 @@ pub fn vaults_below(
     directory: &InodeId,
 ) -> Result<Vec<InodeId>, QueryError> {
     readable(tables, principal, directory)?;
-    let place = locate_any(tables, directory)?;
-    let mut listed: BTreeSet<PrincipalId> = owner(tables, &place.home)?.into_iter().collect();
-    if shared_vault(tables, &place.home)?.is_some() {
+    let location = locate_any(tables, directory)?;
+    let mut listed: BTreeSet<PrincipalId> = owner(tables, &location.home)?.into_iter().collect();
+    if shared_vault(tables, &location.home)?.is_some() {
         listed.insert(principal);
-        for vault in &place.vaults {
+        for vault in &location.vaults {
             let Some(state) = shared_vault(tables, vault)? else { continue };
             let admins = members_of(tables, &state)?.into_iter().filter(Member::is_permanent_admin);
             listed.extend(admins.take(ADMINS_MAX).map(|admin| admin.principal));
@@ -92,14 +92,14 @@ pub fn vaults_below(
     let mut below = BTreeSet::new();
     for listed in listed {
         for vault in vaults_listing(tables, &listed)? {
-            let place = match locate_any(tables, &vault) {
-                Ok(place) => place,
+            let location = match locate_any(tables, &vault) {
+                Ok(location) => location,
                 Err(OpError::Refused(_)) => continue,
                 Err(OpError::Store(error)) => return Err(error.into()),
             };
-            let depth = place.levels.iter().position(|level| level.inode == *directory);
+            let depth = location.levels.iter().position(|level| level.inode == *directory);
             if let Some(depth @ 1..) = depth
-                && place.levels[..depth].iter().all(|level| level.is_linked)
+                && location.levels[..depth].iter().all(|level| level.is_linked)
                 && !is_denied(tables, principal, &vault)?
             {
                 below.insert((depth, vault));

@@ -41,14 +41,14 @@ pub fn feed(
     limit: usize,
 ) -> Result<(Vec<ChunkRow>, u64, bool), TableError> {
     let scanned = feed_rows(tables, after, u64::MAX, limit)?;
-    let (next, more) =
+    let (next, has_more) =
         (scanned.last().map_or(after, |(position, _)| *position), scanned.len() == limit);
     let rows = scanned
         .into_iter()
         .map(|(_, row)| row)
         .filter(|row| holds(layouts, node, &row.chunk))
         .collect();
-    Ok((rows, next, more))
+    Ok((rows, next, has_more))
 }
 
 /// Up to `limit` rows of the feed above `after` and up to `until`, with their positions.
@@ -89,7 +89,7 @@ pub fn rows_of(
             scans += 1;
             let wanted = limit.max(1) - rows.len();
             let scanned = tables.scan(Table::Rows, &from, &end, wanted)?;
-            let full = scanned.len() == wanted;
+            let is_full_page = scanned.len() == wanted;
             for (_, value) in scanned {
                 let row: ChunkRow = parse(Table::Rows, &value)?;
                 // Skip the chunk's other rows.
@@ -99,7 +99,7 @@ pub fn rows_of(
                     rows.push(row);
                 }
             }
-            if !full {
+            if !is_full_page {
                 break;
             }
         }
@@ -143,16 +143,16 @@ pub fn releasable(
     node: NodeId,
     chunks: &[ChunkId],
 ) -> Result<Vec<ChunkId>, TableError> {
-    let mut free = Vec::new();
+    let mut deletable = Vec::new();
     for chunk in chunks {
         let is_referenced = row_after(tables, chunk, 0)?;
         if !is_referenced
             || (!holds(&layouts.layouts, node, chunk) && proven(tables, layouts, chunk)?)
         {
-            free.push(*chunk);
+            deletable.push(*chunk);
         }
     }
-    Ok(free)
+    Ok(deletable)
 }
 
 /// Whether every node to which the current layout assigns the chunk has confirmed holding its chunks, up to a feed

@@ -35,7 +35,7 @@ pub fn policy(tables: &impl Tables) -> Result<Policy, TableError> {
 /// A home's effective quota in bytes: its own, or the default. `None` if unlimited.
 pub fn quota(tables: &impl Tables, home: &InodeId) -> Result<Option<u64>, TableError> {
     match load(tables, Table::Quotas, home.as_bytes())? {
-        Some(own) => Ok(Some(own)),
+        Some(home_quota) => Ok(Some(home_quota)),
         None => load(tables, Table::Meta, meta::QUOTA),
     }
 }

@@ -76,17 +76,17 @@ pub fn history_size(
     target: &PurgeTarget,
     cursor: &[u8],
 ) -> Result<HistorySize, QueryError> {
-    let place = locate_any(tables, &target.directory)?;
-    if !owns(tables, principal, &place.home)? {
+    let location = locate_any(tables, &target.directory)?;
+    if !owns(tables, principal, &location.home)? {
         return Err(QueryError::Denied);
     }
-    let is_live = place.levels.iter().all(|level| level.is_linked);
+    let is_live = location.levels.iter().all(|level| level.is_linked);
     let page = children(tables, target, cursor)?;
     let (mut size, mut pages_left) =
         (HistorySize { next: page.next, ..HistorySize::default() }, PAGES_MAX);
     for (inode, state) in page.items {
         let usage: Option<Usage> =
-            load(tables, Table::InodeUsage, &inode_usage_key(&inode, &place.home))?;
+            load(tables, Table::InodeUsage, &inode_usage_key(&inode, &location.home))?;
         let (charged, directory) =
             (usage.unwrap_or_default().bytes, (state.kind == Kind::Directory).then_some(inode));
         if is_live && !state.linked && is_version(tables, &inode)? {
@@ -108,8 +108,8 @@ pub fn history_size(
 }
 
 fn has_history(tables: &impl Tables, inode: &InodeId) -> Result<bool, TableError> {
-    let (own, attrs) = (inode.as_bytes().as_slice(), attrs_prefix(inode));
-    for (table, prefix) in [(Table::Versions, own), (Table::Former, &attrs), (Table::Staged, own)] {
+    let (inode_key, attrs) = (inode.as_bytes().as_slice(), attrs_prefix(inode));
+    for (table, prefix) in [(Table::Versions, inode_key), (Table::Former, &attrs), (Table::Staged, inode_key)] {
         if !tables.scan(table, prefix, &after_prefix(prefix), 1)?.is_empty() {
             return Ok(true);
         }
@@ -124,9 +124,9 @@ fn current_bytes(
     pages_left: &mut usize,
 ) -> Result<u64, TableError> {
     let head: Option<Row<HeadLeaf>> = load(tables, Table::Heads, inode.as_bytes())?;
-    let own = inode.as_bytes();
+    let inode_key = inode.as_bytes();
     let names =
-        1 + tables.scan(Table::LeftNames, own, &after_prefix(own), LEFT_NAMES_MAX)?.len() as u64;
+        1 + tables.scan(Table::LeftNames, inode_key, &after_prefix(inode_key), LEFT_NAMES_MAX)?.len() as u64;
     let mut bytes = ENTRY_BYTES * names + head.as_ref().map_or(0, |head| head.payload.len() as u64);
     let mut unread: Vec<Hash> = head.and_then(|head| head.leaf.root).into_iter().collect();
     while let Some(hash) = unread.pop() {

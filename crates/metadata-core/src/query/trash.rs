@@ -5,7 +5,7 @@ use coffer_model::name::PATH_DEPTH_MAX;
 use coffer_model::object::{EntryKey, EntryLeaf};
 use coffer_model::time::LogTime;
 
-use super::past::{Holding, kept_state};
+use super::past::{Holding, load_inode_state};
 use super::{FoundEntry, FoundLeaf, LISTED_ROWS_MAX, QueryError, Want, core_version, readable};
 use crate::apply::pending_purge;
 use crate::retention::predecessors::is_version;
@@ -47,11 +47,11 @@ pub fn trash(
     directory: &InodeId,
     after: Option<TrashPlace>,
     limit: usize,
-    want: &Want,
+    fields: &Want,
     replaced: bool,
 ) -> Result<(Vec<Trashed>, Option<TrashPlace>), QueryError> {
     let since = readable(tables, principal, directory)?.since;
-    let home = kept_state(tables, directory)?.ok_or(QueryError::NotFound)?.home;
+    let home = load_inode_state(tables, directory)?.ok_or(QueryError::NotFound)?.home;
     let end = after_prefix(home.as_bytes());
     let mut from = match after {
         Some(after) => after_prefix(&trash_by_home_key(&home, after.since, &after.inode)),
@@ -71,7 +71,7 @@ pub fn trash(
         let is_last_page = rows.len() < ROWS_PER_SCAN;
         for (key, _) in rows {
             let cursor = parse_cursor(&key)?;
-            if let Some(item) = trashed(tables, directory, cursor, want, &mut rows_read)?
+            if let Some(item) = trashed(tables, directory, cursor, fields, &mut rows_read)?
                 && (replaced || is_trash(&item, &cursor.inode)?)
                 && item.ended.at.sequence >= since
                 && let Some(last) = item.steps.last()
@@ -109,18 +109,18 @@ fn trashed(
     tables: &impl Tables,
     directory: &InodeId,
     cursor: TrashPlace,
-    want: &Want,
+    fields: &Want,
     rows_read: &mut usize,
 ) -> Result<Option<Trashed>, QueryError> {
     let (mut steps, mut ended) = (Vec::new(), None);
-    let mut at = cursor.inode;
+    let mut current = cursor.inode;
     for _ in 0..PATH_DEPTH_MAX {
         *rows_read += 1;
-        let Some(state) = kept_state(tables, &at)? else { return Ok(None) };
-        let Some((key, row)) = last_name(tables, &at, &state)? else { return Ok(None) };
+        let Some(state) = load_inode_state(tables, &current)? else { return Ok(None) };
+        let Some((key, row)) = last_name(tables, &current, &state)? else { return Ok(None) };
         ended = ended.or(Holding::of(row.clone())?.ended);
-        let want = if steps.is_empty() { *want } else { Want::default() };
-        steps.push(while_live(tables, key, row, &want)?);
+        let fields = if steps.is_empty() { *fields } else { Want::default() };
+        steps.push(last_live_entry(tables, key, row, &fields)?);
         if key.directory == *directory {
             steps.reverse();
             let Some(ended) = ended else { return Ok(None) };
@@ -128,7 +128,7 @@ fn trashed(
             let replaced = tables.get(Table::Entries, &entry_key(&name))?.is_some();
             return Ok(Some(Trashed { steps, ended, since: cursor.since, replaced }));
         }
-        at = key.directory;
+        current = key.directory;
     }
     Ok(None)
 }
@@ -156,12 +156,12 @@ pub(crate) fn last_name(
 }
 
 /// Builds the query result for an entry in its last live state, even if `row` is a tombstone.
-pub(super) fn while_live(
+pub(super) fn last_live_entry(
     tables: &impl Tables,
     key: EntryKey,
     row: Row<EntryLeaf>,
-    want: &Want,
+    fields: &Want,
 ) -> Result<FoundEntry, QueryError> {
     let Holding { leaf, began: FoundLeaf { at, hash, time, .. }, .. } = Holding::of(row.clone())?;
-    super::entry(tables, key, Row { leaf, at, hash, time, ..row }, want)
+    super::entry(tables, key, Row { leaf, at, hash, time, ..row }, fields)
 }

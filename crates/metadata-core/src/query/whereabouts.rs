@@ -4,7 +4,7 @@ use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::name::PATH_DEPTH_MAX;
 use coffer_model::object::{EntryKey, EntryLeaf};
 
-use super::past::kept_state;
+use super::past::load_inode_state;
 use super::{FoundLeaf, QueryError, found, readable};
 use crate::state::{Row, entry_key, load};
 use crate::tables::{Table, Tables};
@@ -26,17 +26,17 @@ pub fn whereabouts(
     inode: &InodeId,
 ) -> Result<Whereabouts, QueryError> {
     readable(tables, principal, inode)?;
-    let state = kept_state(tables, inode)?.ok_or(QueryError::NotFound)?;
-    let mut place = Whereabouts { name: None, above: Vec::new(), is_live: state.linked };
-    let Some(name) = state.parent.filter(|_| state.linked) else { return Ok(place) };
+    let state = load_inode_state(tables, inode)?.ok_or(QueryError::NotFound)?;
+    let mut result = Whereabouts { name: None, above: Vec::new(), is_live: state.linked };
+    let Some(name) = state.parent.filter(|_| state.linked) else { return Ok(result) };
     let row: Option<Row<EntryLeaf>> = load(tables, Table::Entries, &entry_key(&name))?;
-    place.name = row.map(|row| (name, found(row)));
+    result.name = row.map(|row| (name, found(row)));
     let mut next = Some(name);
-    while let Some(name) = next.filter(|_| place.above.len() < PATH_DEPTH_MAX) {
-        let state = kept_state(tables, &name.directory)?.ok_or(QueryError::NotFound)?;
-        place.above.push(name.directory);
-        place.is_live &= state.linked;
+    while let Some(name) = next.filter(|_| result.above.len() < PATH_DEPTH_MAX) {
+        let state = load_inode_state(tables, &name.directory)?.ok_or(QueryError::NotFound)?;
+        result.above.push(name.directory);
+        result.is_live &= state.linked;
         next = state.parent;
     }
-    Ok(place)
+    Ok(result)
 }

@@ -34,11 +34,11 @@ pub(crate) fn children(
         .map_or(directory.as_bytes().to_vec(), |tag| entry_key(&EntryKey { directory, tag }));
     let (first, mut from) = cursor.split_first().map_or((0, &[][..]), |(first, key)| (*first, key));
     // The directory's own previous attributes come before its names.
-    let names =
+    let first_name_key =
         after_prefix(&entry_key(&EntryKey { directory, tag: ATTRS_TAG })).max(prefix.clone());
     let (mut items, mut rows_left) = (Vec::new(), PAGE_ROWS);
     for (number, table) in (0u8..).zip(TABLES).skip(usize::from(first)) {
-        let rows = tables.scan(table, from.max(&names), &after_prefix(&prefix), rows_left)?;
+        let rows = tables.scan(table, from.max(&first_name_key), &after_prefix(&prefix), rows_left)?;
         for (key, value) in &rows {
             let row: Row<EntryLeaf> = parse(table, value)?;
             let inode = row.leaf.inode;

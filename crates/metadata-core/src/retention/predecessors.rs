@@ -14,7 +14,7 @@ use crate::apply::ops::history::current_entry;
 use crate::query::{Holding, core_version, last_name};
 use crate::state::{
     CORE_VERSION_CONTINUITY, Event, InodeState, OpRef, Row, after_prefix, entry_key, former_key,
-    left_name, load, parse,
+    parse_previous_name_key, load, parse,
 };
 use crate::tables::{Table, TableError, Tables};
 
@@ -82,16 +82,16 @@ impl Predecessor {
     ) -> Result<Successor, TableError> {
         let mut name = self.name;
         for _ in 0..RENAMES_MAX {
-            let Some(holder) = last_holder(tables, &name, before)? else {
+            let Some(entry_row) = last_entry_before(tables, &name, before)? else {
                 return Ok(Successor::Purged);
             };
-            if holder.leaf.kind == Kind::Directory {
-                return Ok(Successor::Deleted(holder.event()));
+            if entry_row.leaf.kind == Kind::Directory {
+                return Ok(Successor::Deleted(entry_row.event()));
             }
-            if holder.ended()?.is_none_or(|ended| before < ended) {
+            if entry_row.ended()?.is_none_or(|ended| before < ended) {
                 return Ok(Successor::Exists);
             }
-            match name_status(tables, &holder.leaf.inode)? {
+            match name_status(tables, &entry_row.leaf.inode)? {
                 NameStatus::Purged => return Ok(Successor::Purged),
                 NameStatus::Deleted(ended) if ended.at < before => {
                     return Ok(Successor::Deleted(ended));
@@ -101,8 +101,8 @@ impl Predecessor {
                     return Ok(Successor::Purged);
                 }
                 NameStatus::Saved(saved) if saved.ended.at < before => name = saved.name,
-                _ if holder.leaf.state == EntryState::Deleted
-                    && is_named_after(tables, &holder.leaf.inode, before)? =>
+                _ if entry_row.leaf.state == EntryState::Deleted
+                    && is_named_after(tables, &entry_row.leaf.inode, before)? =>
                 {
                     return Ok(Successor::Restored);
                 }
@@ -120,7 +120,7 @@ fn is_named_after(tables: &impl Tables, inode: &InodeId, op: OpRef) -> Result<bo
 }
 
 /// The entry row of the last inode that was linked under `name` before the op `before`.
-fn last_holder(
+fn last_entry_before(
     tables: &impl Tables,
     name: &EntryKey,
     before: OpRef,
@@ -158,13 +158,13 @@ fn name_status(tables: &impl Tables, inode: &InodeId) -> Result<NameStatus, Tabl
     let Some((name, row)) = last_name(tables, inode, &state)? else {
         return Ok(NameStatus::Purged);
     };
-    let (is_replaced, held) = (row.leaf.state == EntryState::Live, Holding::of(row)?);
-    let Some(ended) = held.ended.as_ref().map(|end| Event { at: end.at, time: end.time }) else {
+    let (is_replaced, interval) = (row.leaf.state == EntryState::Live, Holding::of(row)?);
+    let Some(ended) = interval.ended.as_ref().map(|end| Event { at: end.at, time: end.time }) else {
         return Ok(NameStatus::Purged);
     };
     let saved = match state.kind {
         Kind::Directory => None,
-        _ if is_replaced => Some((held.began_at(), name)),
+        _ if is_replaced => Some((interval.began_at(), name)),
         _ => original_of_backup(tables, inode, &name, ended)?,
     };
     Ok(saved.map_or(NameStatus::Deleted(ended), |(began, name)| {
@@ -180,15 +180,15 @@ fn original_of_backup(
     backup: &EntryKey,
     deleted: Event,
 ) -> Result<Option<(OpRef, EntryKey)>, TableError> {
-    let own = inode.as_bytes();
-    let left = tables.scan(Table::LeftNames, own, &after_prefix(own), LEFT_NAMES_MAX)?;
-    let Some((key, _)) = left.last().filter(|_| left.len() < LEFT_NAMES_MAX) else {
+    let inode_key = inode.as_bytes();
+    let previous_names = tables.scan(Table::LeftNames, inode_key, &after_prefix(inode_key), LEFT_NAMES_MAX)?;
+    let Some((key, _)) = previous_names.last().filter(|_| previous_names.len() < LEFT_NAMES_MAX) else {
         return Ok(None);
     };
-    let (began, name) = left_name(key)?;
+    let (began, name) = parse_previous_name_key(key)?;
     // An entry's row moves to `Table::Former` when its name is reused.
     let renamed: Option<Row<EntryLeaf>> = load(tables, Table::Former, &former_key(&name, began))?;
-    let head: Option<Row<HeadLeaf>> = load(tables, Table::Heads, own)?;
+    let head: Option<Row<HeadLeaf>> = load(tables, Table::Heads, inode_key)?;
     let is_backup = renamed.zip(head).is_some_and(|(renamed, head)| {
         name.directory == backup.directory
             && renamed.leaf.state == (EntryState::Moved { to: *backup })

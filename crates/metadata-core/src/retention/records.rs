@@ -14,9 +14,9 @@ use crate::tables::{Table, TableError, Tables};
 
 /// When this version or attribute record was superseded, if that is stored in its row because the next record was
 /// pruned.
-pub(crate) fn stored_end<L>(row: &Row<L>) -> Result<Option<Event>, TableError> {
-    let note = Some(&row.second_payload).filter(|note| !note.is_empty());
-    note.map(|note| parse(Table::Versions, note)).transpose()
+pub(crate) fn stored_superseded_at<L>(row: &Row<L>) -> Result<Option<Event>, TableError> {
+    let payload = Some(&row.second_payload).filter(|payload| !payload.is_empty());
+    payload.map(|payload| parse(Table::Versions, payload)).transpose()
 }
 
 fn missing_successor(inode: &InodeId) -> TableError {
@@ -24,12 +24,12 @@ fn missing_successor(inode: &InodeId) -> TableError {
 }
 
 /// When a previous version was replaced.
-pub(crate) fn version_end(
+pub(crate) fn version_superseded_at(
     tables: &impl Tables,
     inode: &InodeId,
     row: &Row<HeadLeaf>,
 ) -> Result<Event, TableError> {
-    if let Some(end) = stored_end(row)? {
+    if let Some(end) = stored_superseded_at(row)? {
         return Ok(end);
     }
     let next = version_key(inode, row.leaf.version.saturating_add(1));
@@ -100,12 +100,12 @@ pub(crate) fn attrs_before(
 }
 
 /// When an earlier set of attributes was replaced.
-pub(crate) fn attrs_end(
+pub(crate) fn attrs_superseded_at(
     tables: &impl Tables,
     inode: &InodeId,
     row: &Row<AttrsLeaf>,
 ) -> Result<Event, TableError> {
-    if let Some(end) = stored_end(row)? {
+    if let Some(end) = stored_superseded_at(row)? {
         return Ok(end);
     }
     let current: Row<AttrsLeaf> =

@@ -7,7 +7,7 @@ use coffer_model::object::{AttrsLeaf, HeadLeaf, Kind, StagedLeaf};
 use coffer_model::retention::PurgeTarget;
 
 use super::children::children;
-use super::records::{attrs_prefix, stored_end, version_end};
+use super::records::{attrs_prefix, stored_superseded_at, version_superseded_at};
 use super::rules::{PurgeRequest, has_any_rule, next_home_with_rules, next_overdue};
 use super::scope::{Scope, is_purged_upload, may_purge};
 use crate::apply::pages::STEP_ROWS_MAX;
@@ -113,16 +113,16 @@ impl Scan {
         if scope.may_purge(tables, &inode, &state)? {
             return Ok(Some(SystemOp::Purge { inode }));
         }
-        let mut own = vec![Table::Former];
+        let mut history_tables = vec![Table::Former];
         if state.kind == Kind::Directory {
             let target = PurgeTarget { directory: inode, tag: None };
             self.stack.push(Task::Children { target, cursor: Vec::new() });
         } else {
-            own.extend([Table::Versions, Table::Staged]);
+            history_tables.extend([Table::Versions, Table::Staged]);
         }
         if scope.may_prune_any() {
             let task = |table| Task::Records { inode, table, from: Vec::new(), newer: None };
-            self.stack.extend(own.into_iter().map(task));
+            self.stack.extend(history_tables.into_iter().map(task));
         }
         Ok(None)
     }
@@ -149,11 +149,11 @@ impl Scan {
         for (key, value) in &rows {
             if table == Table::Versions {
                 let row: Row<HeadLeaf> = parse(table, value)?;
-                let is_removable = scope.may_prune(row.time, version_end(tables, &inode, &row)?);
+                let is_removable = scope.may_prune(row.time, version_superseded_at(tables, &inode, &row)?);
                 records.extend(is_removable.then_some(HistoryRecord::Version(row.leaf.version)));
             } else if table == Table::Former {
                 let row: Row<AttrsLeaf> = parse(table, value)?;
-                let ended = stored_end(&row)?.or(newer.replace(row.event()));
+                let ended = stored_superseded_at(&row)?.or(newer.replace(row.event()));
                 let is_removable = ended.is_some_and(|ended| scope.may_prune(row.time, ended));
                 records.extend(
                     is_removable.then_some(HistoryRecord::Attrs(row.at.sequence, row.at.index)),

@@ -13,7 +13,7 @@ use crate::apply::pages::STEP_ROWS_MAX;
 use crate::apply::pending_purge::{self, due};
 use crate::apply::tree::try_locate;
 use crate::query::{Holding, is_suspended, last_name, log_time, policy};
-use crate::state::{Event, InodeState, OpRef, Row, after_prefix, left_name, load, parse};
+use crate::state::{Event, InodeState, OpRef, Row, after_prefix, parse_previous_name_key, load, parse};
 use crate::tables::{Table, TableError, Tables};
 
 /// The retention rules and purge requests that apply to one inode.
@@ -35,17 +35,17 @@ pub(crate) struct Scope {
     /// Set if a save replaced the inode, which makes it a previous version of another file.
     predecessor: Option<Predecessor>,
     /// The latest effective purge requests that cover the inode: one for trash, one for previous versions.
-    purges_trash: Option<OpRef>,
-    purges_versions: Option<OpRef>,
-    /// Whether the inode was already in the trash when the `purges_trash` request was made.
+    trash_request: Option<OpRef>,
+    versions_request: Option<OpRef>,
+    /// Whether the inode was already in the trash when the `trash_request` request was made.
     is_purge_requested: bool,
 }
 
 impl Scope {
     /// Returns `None` if the inode does not exist, or was detached by the purge of an ancestor.
     pub(crate) fn of(tables: &impl Tables, inode: &InodeId) -> Result<Option<Self>, TableError> {
-        let Some(place) = try_locate(tables, inode)? else { return Ok(None) };
-        let (home, now, policy) = (place.home, log_time(tables)?, policy(tables)?);
+        let Some(location) = try_locate(tables, inode)? else { return Ok(None) };
+        let (home, now, policy) = (location.home, log_time(tables)?, policy(tables)?);
         let mut scope = Self {
             home,
             now,
@@ -56,8 +56,8 @@ impl Scope {
             moved: LogTime::ZERO,
             deleted: None,
             predecessor: predecessor(tables, inode)?,
-            purges_trash: None,
-            purges_versions: None,
+            trash_request: None,
+            versions_request: None,
             is_purge_requested: false,
         };
         let mut requests = Vec::new();
@@ -66,34 +66,34 @@ impl Scope {
                 requests.push(request);
             }
         }
-        for level in &place.levels {
+        for level in &location.levels {
             let key = rules::rule_key(&home, &level.inode);
             if let Some(DirectoryRule { made, author, rule }) = load(tables, Table::Rules, &key)? {
                 scope.is_paused |=
                     now < made.time.plus_ms(policy.hold_ms) || is_suspended(tables, &author)?;
                 scope.rule = scope.rule.or(rule);
             }
-            scope.cover(&requests, PurgeTarget { directory: level.inode, tag: None });
+            scope.apply_requests(&requests, PurgeTarget { directory: level.inode, tag: None });
             let Some(name) = level.name else { break };
             // An entry from before core version 5 has no known start until it is migrated.
-            let Some(held) = holding(tables, &level.inode)? else { return Ok(None) };
-            let began = held.first.as_ref().unwrap_or(&held.began);
+            let Some(interval) = last_name_interval(tables, &level.inode)? else { return Ok(None) };
+            let began = interval.first.as_ref().unwrap_or(&interval.began);
             scope.moved = scope.moved.max(began.time);
-            let own = scope.predecessor.as_ref().filter(|_| level.inode == *inode);
-            let saved_as = own.map_or(name, |own| own.name);
-            let ended = held.ended.as_ref().filter(|_| own.is_none());
+            let own_predecessor = scope.predecessor.as_ref().filter(|_| level.inode == *inode);
+            let saved_as = own_predecessor.map_or(name, |own_predecessor| own_predecessor.name);
+            let ended = interval.ended.as_ref().filter(|_| own_predecessor.is_none());
             scope.deleted = scope.deleted.or(ended.map(|end| Event { at: end.at, time: end.time }));
             // A purge request does not cover items that were moved here after it was made.
             requests.retain(|request| began.at < request.made.at);
             for EntryKey { directory, tag } in [name, saved_as] {
-                scope.cover(&requests, PurgeTarget { directory, tag: Some(tag) });
+                scope.apply_requests(&requests, PurgeTarget { directory, tag: Some(tag) });
             }
         }
         // The versions of a deleted item count as trash, so a request to purge only versions leaves them.
-        if scope.deleted.is_some_and(|deleted| Some(deleted.at) < scope.purges_versions) {
-            scope.purges_versions = None;
+        if scope.deleted.is_some_and(|deleted| Some(deleted.at) < scope.versions_request) {
+            scope.versions_request = None;
         }
-        scope.is_purge_requested = scope.deleted.is_some_and(|it| Some(it.at) < scope.purges_trash);
+        scope.is_purge_requested = scope.deleted.is_some_and(|it| Some(it.at) < scope.trash_request);
         scope.follow_successor(tables)?;
         if scope.rule.is_none() {
             scope.rule = rules::default_rule(tables)?;
@@ -106,45 +106,45 @@ impl Scope {
     /// of request removes it.
     fn follow_successor(&mut self, tables: &impl Tables) -> Result<(), TableError> {
         let Some(predecessor) = &self.predecessor else { return Ok(()) };
-        if let Some(request) = self.purges_trash.filter(|at| predecessor.ended.at < *at) {
+        if let Some(request) = self.trash_request.filter(|at| predecessor.ended.at < *at) {
             let successor = predecessor.successor(tables, request)?;
             self.is_purge_requested |=
                 matches!(successor, Successor::Deleted(_) | Successor::Purged);
         }
-        if let Some(request) = self.purges_versions
+        if let Some(request) = self.versions_request
             && !matches!(
                 predecessor.successor(tables, request)?,
                 Successor::Exists | Successor::Purged
             )
         {
-            self.purges_versions = None;
+            self.versions_request = None;
         }
         self.deleted = predecessor.deleted(tables)?.or(self.deleted);
         Ok(())
     }
 
-    fn cover(&mut self, requests: &[rules::PurgeRequest], target: PurgeTarget) {
+    fn apply_requests(&mut self, requests: &[rules::PurgeRequest], target: PurgeTarget) {
         for request in requests.iter().filter(|request| request.target == target) {
             let at = Some(request.made.at);
-            self.purges_trash = self.purges_trash.max(at.filter(|_| request.parts.trash));
-            self.purges_versions = self.purges_versions.max(at.filter(|_| request.parts.versions));
+            self.trash_request = self.trash_request.max(at.filter(|_| request.parts.trash));
+            self.versions_request = self.versions_request.max(at.filter(|_| request.parts.versions));
         }
     }
 
     /// Whether any previous version could be removed here.
     pub(crate) const fn may_prune_any(&self) -> bool {
-        self.purges_versions.is_some() || self.rule.is_some()
+        self.versions_request.is_some() || self.rule.is_some()
     }
 
     /// Whether a previous version or previous attributes may be removed.
     pub(crate) fn may_prune(&self, began: LogTime, ended: Event) -> bool {
-        Some(ended.at) < self.purges_versions
+        Some(ended.at) < self.versions_request
             || self.rule.is_some() && self.has_expired(began, ended.time)
     }
 
     /// Whether a partial version, last changed at `written`, may be removed. Rules never keep partial versions.
     pub(crate) fn may_prune_staged(&self, written: Event) -> bool {
-        Some(written.at) < self.purges_versions
+        Some(written.at) < self.versions_request
             || self.rule.is_some()
                 && !self.is_paused
                 && due(written.time, self.retention_ms, self.now)
@@ -174,9 +174,9 @@ impl Scope {
         }
         let Some(deleted) = self.deleted else { return Ok(false) };
         if !self.has_rules {
-            let waits =
+            let is_retained =
                 self.predecessor.is_some() && !due(deleted.time, self.retention_ms, self.now);
-            return Ok(!state.linked && !waits && is_due(tables, inode)?);
+            return Ok(!state.linked && !is_retained && is_due(tables, inode)?);
         }
         if !self.has_expired(created(tables, inode)?, deleted.time) {
             return Ok(false);
@@ -216,11 +216,11 @@ pub(crate) fn requested_period(
     }
     let Some(scope) = Scope::of(tables, inode)? else { return Ok(None) };
     if let Some(Predecessor { began, ended, .. }) = scope.predecessor {
-        let is_requested = scope.is_purge_requested || Some(ended.at) < scope.purges_versions;
+        let is_requested = scope.is_purge_requested || Some(ended.at) < scope.versions_request;
         return Ok(is_requested.then_some((began, ended.at)));
     }
     let deleted = scope.deleted.filter(|_| scope.is_purge_requested);
-    Ok(holding(tables, inode)?.zip(deleted).map(|(held, deleted)| (held.began_at(), deleted.at)))
+    Ok(last_name_interval(tables, inode)?.zip(deleted).map(|(interval, deleted)| (interval.began_at(), deleted.at)))
 }
 
 /// Whether an inode's retention period has passed, or its directory was purged.
@@ -232,12 +232,12 @@ fn is_due(tables: &impl Tables, inode: &InodeId) -> Result<bool, TableError> {
 
 /// Whether purge requests cover all parts of the interrupted upload of a new file.
 pub(super) fn is_purged_upload(tables: &impl Tables, inode: &InodeId) -> Result<bool, TableError> {
-    let own = inode.as_bytes();
-    let rows = tables.scan(Table::Staged, own, &after_prefix(own), STEP_ROWS_MAX)?;
+    let prefix = inode.as_bytes();
+    let rows = tables.scan(Table::Staged, prefix, &after_prefix(prefix), STEP_ROWS_MAX)?;
     for (_, value) in &rows {
         let row: Row<StagedLeaf> = parse(Table::Staged, value)?;
         if Scope::of(tables, &row.leaf.directory)?
-            .is_none_or(|scope| scope.purges_trash <= Some(row.at))
+            .is_none_or(|scope| scope.trash_request <= Some(row.at))
         {
             return Ok(false);
         }
@@ -246,18 +246,18 @@ pub(super) fn is_purged_upload(tables: &impl Tables, inode: &InodeId) -> Result<
 }
 
 /// The interval during which an inode had its current or last name.
-fn holding(tables: &impl Tables, inode: &InodeId) -> Result<Option<Holding>, TableError> {
+fn last_name_interval(tables: &impl Tables, inode: &InodeId) -> Result<Option<Holding>, TableError> {
     let Some(state) = load(tables, Table::Inodes, inode.as_bytes())? else { return Ok(None) };
     last_name(tables, inode, &state)?.map(|(_, row)| Holding::of(row)).transpose()
 }
 
 /// When an inode was first linked.
 fn created(tables: &impl Tables, inode: &InodeId) -> Result<LogTime, TableError> {
-    let own = inode.as_bytes();
-    let began = match tables.scan(Table::LeftNames, own, &after_prefix(own), 1)?.first() {
-        Some((key, _)) => left_name(key)?.0,
-        None => match holding(tables, inode)? {
-            Some(held) => held.began_at(),
+    let prefix = inode.as_bytes();
+    let began = match tables.scan(Table::LeftNames, prefix, &after_prefix(prefix), 1)?.first() {
+        Some((key, _)) => parse_previous_name_key(key)?.0,
+        None => match last_name_interval(tables, inode)? {
+            Some(interval) => interval.began_at(),
             None => return Ok(LogTime::ZERO),
         },
     };

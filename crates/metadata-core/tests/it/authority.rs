@@ -37,8 +37,8 @@ fn fixture(role: Option<Role>) -> (Cluster, User, User) {
     alice.act(&mut cluster, &draft);
     let mut draft = Draft::new();
     draft.remove(&cluster, key(alice.home, "gone"), false);
-    let at = StagedKey { inode: inode("a"), write: write("part") };
-    draft.stage(inode("docs"), at, &[(0, chunk(7))].into(), 1);
+    let staged_key = StagedKey { inode: inode("a"), write: write("part") };
+    draft.stage(inode("docs"), staged_key, &[(0, chunk(7))].into(), 1);
     alice.act(&mut cluster, &draft);
     if let Some(role) = role {
         grant(&mut cluster, alice.home, bob.principal, role);
@@ -83,28 +83,28 @@ fn writes_require_writer_role() {
             d.undelete(c, key(alice.home, "gone"), inode("gone"), Kind::File);
         }),
         ("stage for a file", |_, _, d| {
-            let at = StagedKey { inode: inode("a"), write: write("w") };
-            d.stage(inode("docs"), at, &[(0, chunk(1))].into(), 1);
+            let staged_key = StagedKey { inode: inode("a"), write: write("w") };
+            d.stage(inode("docs"), staged_key, &[(0, chunk(1))].into(), 1);
         }),
         ("stage for what is to come", |_, alice, d| {
-            let at = StagedKey { inode: inode("new"), write: write("w") };
-            d.stage(alice.home, at, &BTreeMap::new(), 0);
+            let staged_key = StagedKey { inode: inode("new"), write: write("w") };
+            d.stage(alice.home, staged_key, &BTreeMap::new(), 0);
         }),
     ];
     for role in ROLES {
-        for (what, make) in &ops {
+        for (case_name, make) in &ops {
             let (mut cluster, alice, mut bob) = fixture(role);
             let mut draft = Draft::new();
             make(&cluster, &alice, &mut draft);
             let before = query::totals(&cluster.tables).unwrap();
             let reply = cluster.submit(&bob.sign(&cluster, &draft));
             if role >= Some(Role::Writer) {
-                assert_eq!(applied(&reply), 1, "{what} as {role:?}");
+                assert_eq!(applied(&reply), 1, "{case_name} as {role:?}");
                 // The home is charged, not the writer.
                 assert_eq!(query::usage(&cluster.tables, &bob.home).unwrap().inodes, 1);
             } else {
-                let Reply::Bundle { outcomes, .. } = reply else { panic!("{what}: {reply:?}") };
-                assert_eq!(outcomes, [Err(Rejection::Denied)], "{what} as {role:?}");
+                let Reply::Bundle { outcomes, .. } = reply else { panic!("{case_name}: {reply:?}") };
+                assert_eq!(outcomes, [Err(Rejection::Denied)], "{case_name} as {role:?}");
                 assert_eq!(query::totals(&cluster.tables).unwrap(), before);
             }
         }
@@ -137,11 +137,11 @@ fn reads_require_reader_role() {
             ("vault", query::object(tables, caller, &Object::Vault(alice.home)).map(drop)),
             ("partial version", query::object(tables, caller, &Object::Staged(part)).map(drop)),
         ];
-        for (what, answer) in answers {
+        for (case_name, answer) in answers {
             match answer {
                 Ok(()) if role.is_some() => {}
                 Err(QueryError::Denied) if role.is_none() => {}
-                other => panic!("{what} as {role:?}: {other:?}"),
+                other => panic!("{case_name} as {role:?}: {other:?}"),
             }
         }
         let charged_home = query::write_home(tables, caller, &docs);
@@ -174,17 +174,17 @@ fn cross_home_ops_are_rejected() {
             d.undelete(c, key(bob.home, "gone"), inode("gone"), Kind::File);
         }),
         ("have one home pay for a partial version in the other", |_, bob, d| {
-            let at = StagedKey { inode: inode("a"), write: write("w") };
-            d.stage(bob.home, at, &[(0, chunk(1))].into(), 1);
+            let staged_key = StagedKey { inode: inode("a"), write: write("w") };
+            d.stage(bob.home, staged_key, &[(0, chunk(1))].into(), 1);
         }),
     ];
-    for (what, make) in ops {
+    for (case_name, make) in ops {
         let (mut cluster, _, mut bob) = fixture(Some(Role::Admin));
         let mut draft = Draft::new();
         make(&cluster, &bob, &mut draft);
         let reply = cluster.submit(&bob.sign(&cluster, &draft));
-        let Reply::Bundle { outcomes, .. } = reply else { panic!("{what}: {reply:?}") };
-        assert_eq!(outcomes, [Err(Rejection::CrossHome)], "{what}");
+        let Reply::Bundle { outcomes, .. } = reply else { panic!("{case_name}: {reply:?}") };
+        assert_eq!(outcomes, [Err(Rejection::CrossHome)], "{case_name}");
     }
 }
 

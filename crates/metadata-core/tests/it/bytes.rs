@@ -108,12 +108,12 @@ proptest! {
         for bend in &bends {
             bend.apply(&mut ops[at]);
         }
-        let decodes = decode::<Op>("op", &ops[at]);
+        let decoded = decode::<Op>("op", &ops[at]);
         let header = alice.header(&cluster);
         let bundle = sign_raw(header, ops.clone(), &alice.session);
         let submission = Submission { bundle, payloads: draft.payloads };
         let reply = cluster.submit(&submission);
-        match decodes {
+        match decoded {
             Ok(op) => {
                 prop_assert_eq!(encode(&op), ops[at].clone(), "an op has one encoding");
                 let refused = matches!(reply, Reply::Refused(BundleRejection::Session));
@@ -158,8 +158,8 @@ proptest! {
             bend.apply(&mut payloads);
         }
         let Ok(payloads) = decode("payloads", &payloads) else { return Ok(()) };
-        let carried = Submission { payloads, ..submission };
-        let outcomes = match cluster.submit(&carried) {
+        let tampered = Submission { payloads, ..submission };
+        let outcomes = match cluster.submit(&tampered) {
             Reply::Bundle { outcomes, .. } => outcomes,
             Reply::Refused(BundleRejection::Malformed(_)) => return Ok(()),
             other => panic!("{other:?}"),
@@ -239,36 +239,36 @@ fn non_canonical_encodings_are_rejected() {
     let (cluster, mut alice, draft) = fixture();
     // `Create`: discriminant 4, then the entry's key (48 bytes) and the option tag of `expected`.
     let create = encode(&draft.ops[0]);
-    let at_option = 1 + 48;
-    assert_eq!((create[0], create[at_option]), (4, 0));
+    let option_offset = 1 + 48;
+    assert_eq!((create[0], create[option_offset]), (4, 0));
     let with = |bytes: &[u8], at: usize, value: u8| {
         let mut bytes = bytes.to_vec();
         bytes[at] = value;
         bytes
     };
-    let mut long = create.clone();
-    long.push(0);
-    let mut short = create.clone();
-    short.pop();
+    let mut with_trailing_byte = create.clone();
+    with_trailing_byte.push(0);
+    let mut truncated = create.clone();
+    truncated.pop();
     let remove = encode(&draft.ops[6]);
     let only_empty = remove.len() - 1;
     assert_eq!((remove[0], remove[only_empty]), (9, 0));
     let rows: Vec<(&str, Vec<u8>)> = vec![
         ("nothing", Vec::new()),
-        ("an option that is neither there nor not", with(&create, at_option, 2)),
+        ("an option that is neither there nor not", with(&create, option_offset, 2)),
         ("a truth value that is neither", with(&remove, only_empty, 2)),
         ("a verb that does not exist", with(&create, 0, 12)),
         ("a verb from far away", with(&create, 0, 255)),
-        ("a kind that does not exist", with(&create, at_option + 1 + 16, 5)),
-        ("trailing bytes", long),
-        ("missing bytes", short),
+        ("a kind that does not exist", with(&create, option_offset + 1 + 16, 5)),
+        ("trailing bytes", with_trailing_byte),
+        ("missing bytes", truncated),
     ];
-    for (what, op) in rows {
-        assert!(decode::<Op>("op", &op).is_err(), "{what}");
+    for (case_name, op) in rows {
+        assert!(decode::<Op>("op", &op).is_err(), "{case_name}");
         let header = alice.header(&cluster);
         let bundle = sign_raw(header, vec![op], &alice.session);
         let refused = bundle.verify(&cluster.id).unwrap_err();
-        assert!(matches!(refused, BundleRejection::Malformed(_)), "{what}: {refused:?}");
+        assert!(matches!(refused, BundleRejection::Malformed(_)), "{case_name}: {refused:?}");
     }
     // Try an oversized length prefix at every offset.
     let submission = encode(&alice.sign(&cluster, &draft));
@@ -278,9 +278,9 @@ fn non_canonical_encodings_are_rejected() {
         let command = Command::Submission(bytes);
         assert!(!matches!(Prepared::new(&cluster.id, command), Prepared::System(_)));
     }
-    let mut long = submission.clone();
-    long.push(0);
-    let prepared = Prepared::new(&cluster.id, Command::Submission(long));
+    let mut with_trailing_byte = submission.clone();
+    with_trailing_byte.push(0);
+    let prepared = Prepared::new(&cluster.id, Command::Submission(with_trailing_byte));
     assert!(matches!(prepared, Prepared::Refused(BundleRejection::Malformed(_))), "{prepared:?}");
 }
 
@@ -321,17 +321,17 @@ fn inconsistent_layout_is_rejected() {
     let signed: SignedDescriptor = decode("descriptor", descriptor).unwrap();
     let content: Descriptor = decode("descriptor", &signed.bytes).unwrap();
     assert_eq!(content.suite, SUITE);
-    let good = layout::first(&content.nodes).unwrap();
-    let bytes = encode(&good);
+    let valid_layout = layout::first(&content.nodes).unwrap();
+    let bytes = encode(&valid_layout);
     let administrators = [cluster.admin.public_key()];
     let sign = |bytes: &[u8]| {
         let signature = cluster.admin.sign(Domain::Layout, &cluster.id, bytes);
         encode(&(bytes.to_vec(), signature))
     };
-    assert_eq!(Layout::verify(&sign(&bytes), &cluster.id, &administrators), Ok(good));
+    assert_eq!(Layout::verify(&sign(&bytes), &cluster.id, &administrators), Ok(valid_layout));
     // Field sizes: version 8, bits 1, replicas 1, nodes 4 + 3 × 16, then the table.
     let table = 8 + 1 + 1 + 4 + 48 + 4;
-    for (what, at, value) in [
+    for (case_name, at, value) in [
         ("too few bits", 8, 9),
         ("too many bits", 8, 17),
         ("other bits than the table has", 8, 13),
@@ -344,6 +344,6 @@ fn inconsistent_layout_is_rejected() {
     ] {
         let mut mutated = bytes.clone();
         mutated[at] = value;
-        assert!(Layout::verify(&sign(&mutated), &cluster.id, &administrators).is_err(), "{what}");
+        assert!(Layout::verify(&sign(&mutated), &cluster.id, &administrators).is_err(), "{case_name}");
     }
 }

@@ -49,7 +49,7 @@ fn churn(cluster: &mut Cluster, user: &mut User, round: u64) {
 }
 
 /// Purges until nothing is due, and expires stored request results.
-fn settle(cluster: &mut Cluster, user: &mut User) {
+fn purge_all_due(cluster: &mut Cluster, user: &mut User) {
     loop {
         cluster.tick_by(NOT_AFTER_MS_MAX + RETENTION_MS);
         let due = query::purgeable(&cluster.tables, 1000).unwrap();
@@ -79,12 +79,12 @@ fn purged_churn_grows_only_log() {
     let mut alice = User::join(&mut cluster, "alice");
     cluster.apply_order(Decision::Retention { ms: RETENTION_MS });
     churn(&mut cluster, &mut alice, 1);
-    settle(&mut cluster, &mut alice);
+    purge_all_due(&mut cluster, &mut alice);
     let (mut before, revision) = (sizes(&cluster), cluster.revision());
     let rounds = 2..8;
     for round in rounds.clone() {
         churn(&mut cluster, &mut alice, round);
-        settle(&mut cluster, &mut alice);
+        purge_all_due(&mut cluster, &mut alice);
     }
     let mut after = sizes(&cluster);
     assert!(cluster.revision() > revision + 40, "the churn was logged");

@@ -162,10 +162,10 @@ fn full_home_allows_restore_and_rename() {
     let mut new = Draft::new();
     new.create_file(&cluster, key(home, "c"), inode("c"), &[]);
     assert_eq!(outcome(&mut cluster, &mut alice, &new), Err(Rejection::QuotaExceeded));
-    let mut smuggled = Draft::new();
-    let payload = smuggled.blob(vec![7; 4096]);
-    smuggled.push(restored(&cluster, inode("a"), 1, |head| head.change.leaf.payload = payload));
-    assert_eq!(outcome(&mut cluster, &mut alice, &smuggled), Err(Rejection::QuotaExceeded));
+    let mut restore_with_new_payload = Draft::new();
+    let payload = restore_with_new_payload.blob(vec![7; 4096]);
+    restore_with_new_payload.push(restored(&cluster, inode("a"), 1, |head| head.change.leaf.payload = payload));
+    assert_eq!(outcome(&mut cluster, &mut alice, &restore_with_new_payload), Err(Rejection::QuotaExceeded));
     act(&mut cluster, &mut alice, |cluster, draft| {
         draft.undelete(cluster, key(home, "elsewhere"), inode("b"), Kind::File);
         draft.rename(cluster, key(home, "a"), key(home, "moved"));
@@ -180,16 +180,16 @@ fn full_home_allows_restore_and_rename() {
 }
 
 /// A commit that restores a version without re-encrypting it.
-fn restored(cluster: &Cluster, of: InodeId, version: u64, tamper: impl Fn(&mut HeadChange)) -> Op {
-    let now = cluster.head(of).unwrap();
+fn restored(cluster: &Cluster, file: InodeId, version: u64, tamper: impl Fn(&mut HeadChange)) -> Op {
+    let current = cluster.head(file).unwrap();
     let user = User::unregistered("alice").principal;
-    let then = query::content(&cluster.tables, user, &of, version, 0, 0).unwrap().unwrap();
-    let proof = query::op_proof(&cluster.tables, then.head.at).unwrap();
+    let original = query::content(&cluster.tables, user, &file, version, 0, 0).unwrap().unwrap();
+    let proof = query::op_proof(&cluster.tables, original.head.at).unwrap();
     let op = proof.verify(&cluster.id, |_, _| true).unwrap().into_inner();
     let Op::Create { head: Some(head), .. } = op.op else { panic!("it is the first version") };
     let mut leaf = head.change.leaf;
-    (leaf.restored, leaf.version) = (version, now.leaf.version + 1);
-    let change = Change { key: of, expected: Some(now.hash), leaf };
+    (leaf.restored, leaf.version) = (version, current.leaf.version + 1);
+    let change = Change { key: file, expected: Some(current.hash), leaf };
     let mut head = HeadChange { change, base: Base::Version(version), receipts_until: None };
     tamper(&mut head);
     Op::Commit { head, attrs: None }
@@ -237,14 +237,14 @@ fn unmet_requirement_rejects_next_op() {
         let head = cluster.head(inode(name)).unwrap().hash;
         Op::Require { inode: inode(name), head }
     };
-    let (of_a, of_b) = (seen("a"), seen("b"));
+    let (require_a, require_b) = (seen("a"), seen("b"));
     act(&mut cluster, &mut alice, |cluster, draft| {
         draft.commit(cluster, inode("a"), &[]);
     });
     let mut draft = Draft::new();
-    draft.push(of_b.clone());
+    draft.push(require_b.clone());
     draft.remove(&cluster, key(home, "b"), false);
-    draft.push(of_a.clone()).push(of_b);
+    draft.push(require_a.clone()).push(require_b);
     draft.remove(&cluster, key(home, "a"), false);
     draft.remove(&cluster, key(home, "c"), false);
     let reply = cluster.submit(&alice.sign(&cluster, &draft));
@@ -256,7 +256,7 @@ fn unmet_requirement_rejects_next_op() {
     assert!(outcomes[2..5].iter().all(|outcome| *outcome == Err(conflict.clone())));
     let mut bob = User::join(&mut cluster, "bob");
     let mut draft = Draft::new();
-    draft.push(of_a);
+    draft.push(require_a);
     assert_eq!(outcome(&mut cluster, &mut bob, &draft), Err(Rejection::Denied));
     check(&cluster);
 }
@@ -302,17 +302,17 @@ fn legacy_history_migrates_during_writes() {
     }
     cluster.tick_by(1);
     cluster.system(SystemOp::CoreVersion { version: 5 });
-    let at_once = query::revision(&cluster.tables).unwrap();
+    let upgrade_revision = query::revision(&cluster.tables).unwrap();
     let want = Want::default();
-    let early = query::walk_at(
+    let before_migration = query::walk_at(
         &cluster.tables,
         alice.principal,
         &home,
         &[at("reused").tag],
         &want,
-        at_once,
+        upgrade_revision,
     );
-    assert!(matches!(early, Err(QueryError::NoHistory { since: None })), "{early:?}");
+    assert!(matches!(before_migration, Err(QueryError::NoHistory { since: None })), "{before_migration:?}");
     // Before the migration runs: restore from the legacy trash, reuse a legacy tombstone, and purge.
     act(&mut cluster, &mut alice, |cluster, draft| {
         draft.undelete(cluster, at("saved"), inode("again"), Kind::File);
@@ -355,8 +355,8 @@ fn revision_is_found_by_time() {
         expected.push((START_MS + number * 1000, cluster.revision()));
     }
     for (ms, revision) in expected {
-        for later in [0, 999] {
-            let at = LogTime::from_unix_ms(ms + later);
+        for offset_ms in [0, 999] {
+            let at = LogTime::from_unix_ms(ms + offset_ms);
             assert_eq!(query::revision_at(&cluster.tables, at).unwrap(), revision);
         }
     }

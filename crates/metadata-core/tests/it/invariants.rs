@@ -25,7 +25,7 @@ use coffer_model::session::CertificateHash;
 /// Checks the invariants, caching the bundle signatures that it has verified.
 pub(crate) struct Checker {
     cluster: ClusterId,
-    known: BTreeSet<Vec<u8>>,
+    verified_headers: BTreeSet<Vec<u8>>,
 }
 
 struct State {
@@ -38,7 +38,7 @@ struct State {
     previous_attrs: BTreeMap<(InodeId, OpRef), Row<AttrsLeaf>>,
     /// The trash index, keyed by home, unlink time and inode.
     trash_by_home: BTreeMap<(InodeId, u64, InodeId), OpRef>,
-    left: BTreeSet<(InodeId, OpRef, EntryKey)>,
+    previous_names: BTreeSet<(InodeId, OpRef, EntryKey)>,
     heads: BTreeMap<InodeId, Row<HeadLeaf>>,
     versions: BTreeMap<(InodeId, u64), Row<HeadLeaf>>,
     attrs: BTreeMap<InodeId, Row<AttrsLeaf>>,
@@ -131,7 +131,7 @@ impl State {
             trash_by_home: table(tables, Table::TrashByHome, |key| {
                 (inode(&key[..16]), !number(&key[16..24]), inode(&key[24..]))
             }),
-            left: raw(tables, Table::LeftNames)
+            previous_names: raw(tables, Table::LeftNames)
                 .keys()
                 .map(|key| {
                     let index = u16::from_be_bytes(key[24..26].try_into().unwrap());
@@ -169,12 +169,12 @@ impl State {
         }
     }
 
-    fn purging(&self, inode: &InodeId) -> bool {
+    fn is_being_purged(&self, inode: &InodeId) -> bool {
         self.pending_purges.get(inode).is_some_and(|pending| pending.purge.is_some())
     }
 
     /// An inode's ancestors, nearest first.
-    fn above(&self, start: InodeId) -> Vec<InodeId> {
+    fn ancestors(&self, start: InodeId) -> Vec<InodeId> {
         let (mut at, mut above) = (start, Vec::new());
         while let Some(parent) = &self.inodes[&at].parent {
             at = parent.directory;
@@ -187,7 +187,7 @@ impl State {
 
 impl Checker {
     pub(crate) fn new(cluster: ClusterId) -> Self {
-        Self { cluster, known: BTreeSet::new() }
+        Self { cluster, verified_headers: BTreeSet::new() }
     }
 
     pub(crate) fn check(&mut self, tables: &MemoryTables) {
@@ -280,9 +280,9 @@ impl Checker {
         assert_eq!(row.time, entry.time, "{object:?}: set at another time");
         let proof = op_proof(tables, row.at).unwrap();
         let proven = proof
-            .verify(&self.cluster, |header, _| self.known.contains(header))
+            .verify(&self.cluster, |header, _| self.verified_headers.contains(header))
             .unwrap_or_else(|error| panic!("{object:?}: {error}"));
-        self.known.insert(proof.header.clone());
+        self.verified_headers.insert(proof.header.clone());
         let found = proven.leaf(object).unwrap_or_else(|error| panic!("{object:?}: {error}"));
         assert_eq!(found.leaf, wrap(row.leaf.clone()), "{object:?}: another leaf was signed");
         assert_eq!(found.hash, row.hash, "{object:?}: another hash");
@@ -290,7 +290,7 @@ impl Checker {
 }
 
 fn check_tree(state: &State) {
-    let mut live_below: BTreeMap<InodeId, u64> = BTreeMap::new();
+    let mut live_children: BTreeMap<InodeId, u64> = BTreeMap::new();
     for (key, row) in &state.entries {
         assert!(state.inodes.contains_key(&key.directory), "{key:?}: in a purged directory");
         let Some(inode) = state.inodes.get(&row.leaf.inode) else {
@@ -304,7 +304,7 @@ fn check_tree(state: &State) {
             EntryState::Live => {
                 assert!(inode.linked, "{key:?}: a live entry of a deleted inode");
                 assert_eq!(inode.parent, Some(*key), "{key:?}: not its inode's one name");
-                *live_below.entry(key.directory).or_default() += 1;
+                *live_children.entry(key.directory).or_default() += 1;
             }
             EntryState::Deleted => {}
             EntryState::Moved { to } => {
@@ -314,18 +314,18 @@ fn check_tree(state: &State) {
         }
     }
     for (id, inode) in &state.inodes {
-        let live = live_below.get(id).copied().unwrap_or_default();
+        let live = live_children.get(id).copied().unwrap_or_default();
         assert_eq!(inode.children, live, "{id}: the number of live names");
         if inode.kind != Kind::Directory {
             assert_eq!(inode.children, 0);
         }
-        let above = state.above(*id);
+        let above = state.ancestors(*id);
         let top = above.last().copied().unwrap_or(*id);
         // A subtree whose directory was purged is not connected to a home.
         if state.inodes[&top].linked {
             assert_eq!(inode.home, top, "{id}: charged to another home");
         }
-        let is_intact = !state.purging(id);
+        let is_intact = !state.is_being_purged(id);
         assert_eq!(state.attrs.contains_key(id), is_intact, "{id}: attributes");
         let content = is_intact && inode.kind != Kind::Directory;
         assert_eq!(state.heads.contains_key(id), content, "{id}: content");
@@ -374,7 +374,7 @@ fn check_tree(state: &State) {
 /// Removed and replaced entries are in the history tables for as long as their inodes exist.
 fn check_history(state: &State, is_retained: bool) {
     if !is_retained {
-        assert!(state.removed.is_empty() && state.previous.is_empty() && state.left.is_empty());
+        assert!(state.removed.is_empty() && state.previous.is_empty() && state.previous_names.is_empty());
         assert!(state.previous_attrs.is_empty() && state.trash_by_home.is_empty());
         return;
     }
@@ -398,8 +398,8 @@ fn check_history(state: &State, is_retained: bool) {
             panic!("{key:?}: history of a purged inode")
         };
         let last = !inode.linked && inode.parent == Some(**key);
-        let left = state.left.contains(&(id, *began, **key));
-        assert!(last || left || state.purging(&id), "{key:?}: no purge finds it");
+        let left = state.previous_names.contains(&(id, *began, **key));
+        assert!(last || left || state.is_being_purged(&id), "{key:?}: no purge finds it");
     }
     for ((home, since, id), began) in &state.trash_by_home {
         let inode = &state.inodes[id];
@@ -410,7 +410,7 @@ fn check_history(state: &State, is_retained: bool) {
         );
     }
     let lost = |(id, inode): &(&InodeId, &InodeState)| {
-        !inode.linked && inode.parent.is_some() && !state.purging(id)
+        !inode.linked && inode.parent.is_some() && !state.is_being_purged(id)
     };
     assert_eq!(state.inodes.iter().filter(lost).count(), state.trash_by_home.len());
 }
@@ -467,7 +467,7 @@ fn check_content(state: &State) -> BTreeSet<(InodeId, Hash)> {
     for ((id, number), row) in &state.versions {
         check(id, row.leaf.slots, row.leaf.root);
         assert_eq!(row.leaf.version, *number);
-        let kept = state.heads.contains_key(id) || state.purging(id);
+        let kept = state.heads.contains_key(id) || state.is_being_purged(id);
         assert!(kept, "{id}: a former version without a current one");
     }
     for (key, row) in &state.staged {
@@ -480,7 +480,7 @@ fn check_content(state: &State) -> BTreeSet<(InodeId, Hash)> {
             needed.contains(&(*id, *hash))
                 || state.heads.contains_key(id)
                 || staged_for(state, id)
-                || state.purging(id),
+                || state.is_being_purged(id),
             "{id}: an unreferenced page"
         );
     }
@@ -491,16 +491,16 @@ fn check_content(state: &State) -> BTreeSet<(InodeId, Hash)> {
 pub(crate) fn check_no_garbage(tables: &MemoryTables) {
     let state = State::read(tables);
     assert_eq!(check_content(&state), state.pages.keys().copied().collect());
-    let mut named = BTreeSet::new();
+    let mut referenced_chunks = BTreeSet::new();
     for page in state.pages.values() {
         let Page::Leaf(slots) = Page::parse(page).unwrap() else { continue };
         for slot in slots {
             if let manifest::Slot::Chunk(chunk) = slot {
-                named.insert(chunk.chunk);
+                referenced_chunks.insert(chunk.chunk);
             }
         }
     }
-    assert_eq!(named, state.rows.values().map(|row| row.chunk).collect());
+    assert_eq!(referenced_chunks, state.rows.values().map(|row| row.chunk).collect());
 }
 
 fn staged_for(state: &State, id: &InodeId) -> bool {
@@ -524,17 +524,17 @@ fn check_usage(tables: &MemoryTables, state: &State) {
     }
     // A step of a purge can end between the refund and the removal of the inode.
     let is_charged = |(id, inode): &(&InodeId, &InodeState)| {
-        !state.purging(id) || state.inode_usage.contains_key(&(**id, inode.home))
+        !state.is_being_purged(id) || state.inode_usage.contains_key(&(**id, inode.home))
     };
     assert_eq!(sum.inodes, state.inodes.iter().filter(is_charged).count() as u64);
     let mut charged: BTreeMap<InodeId, Usage> = BTreeMap::new();
     for ((id, home), usage) in &state.inode_usage {
         let known = state.inodes.contains_key(id) || state.pending_purges.contains_key(id);
         assert!(known, "{id}: usage of a purged inode");
-        let of_home = charged.entry(*home).or_default();
-        of_home.bytes += usage.bytes;
-        of_home.inodes += usage.inodes;
-        of_home.rows += usage.rows;
+        let home_usage = charged.entry(*home).or_default();
+        home_usage.bytes += usage.bytes;
+        home_usage.inodes += usage.inodes;
+        home_usage.rows += usage.rows;
     }
     for (home, usage) in &state.usage {
         assert_eq!(charged.get(home), Some(usage), "{home}: what its inodes have charged");
@@ -583,7 +583,7 @@ fn check_purge_queue(tables: &MemoryTables, state: &State) {
     let known = |id: &&InodeId| state.inodes.contains_key(id);
     for id in state.pending_purges.keys().filter(|id| !known(id)) {
         assert!(
-            staged_for(state, id) || state.purging(id),
+            staged_for(state, id) || state.is_being_purged(id),
             "{id}: queued without an inode or partial version"
         );
     }
@@ -648,9 +648,9 @@ fn check_indices(tables: &MemoryTables, state: &State) {
     }
     let repeats: BTreeMap<Vec<u8>, StoredResult> = table(tables, Table::Repeats, <[u8]>::to_vec);
     let by_time = raw(tables, Table::RepeatsByTime);
-    let remembered: BTreeSet<&[u8]> = by_time.keys().map(|key| &key[8..]).collect();
-    assert_eq!(remembered.len(), by_time.len(), "a request is remembered once");
-    assert_eq!(remembered, repeats.keys().map(Vec::as_slice).collect());
+    let indexed_requests: BTreeSet<&[u8]> = by_time.keys().map(|key| &key[8..]).collect();
+    assert_eq!(indexed_requests.len(), by_time.len(), "a request is remembered once");
+    assert_eq!(indexed_requests, repeats.keys().map(Vec::as_slice).collect());
     for repeat in repeats.values() {
         let entry = &state.log[repeat.revision as usize - 1];
         let LogBody::Bundle { outcomes, .. } = &entry.body else { panic!("no bundle") };

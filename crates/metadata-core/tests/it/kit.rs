@@ -367,14 +367,14 @@ impl Cluster {
     }
 
     /// Builds the next administrative order, signed by the administrator.
-    pub(crate) fn order(&self, what: Decision) -> SystemOp {
+    pub(crate) fn order(&self, decision: Decision) -> SystemOp {
         let number = query::policy(&self.tables).unwrap().order_number + 1;
-        let (order, signatures) = Order { number, what }.sign(&self.id, &[&self.admin]);
+        let (order, signatures) = Order { number, what: decision }.sign(&self.id, &[&self.admin]);
         SystemOp::Order { order, signatures }
     }
 
-    pub(crate) fn apply_order(&mut self, what: Decision) {
-        let order = self.order(what);
+    pub(crate) fn apply_order(&mut self, decision: Decision) {
+        let order = self.order(decision);
         let revision = self.revision();
         self.system(order);
         assert_eq!(self.revision(), revision + 1, "the order was not applied");
@@ -549,8 +549,8 @@ impl Draft {
         let content: BTreeMap<u64, SlotChunk> =
             (0..).zip(chunks.iter().map(|number| chunk(*number))).collect();
         let expected = row.map(|row| row.hash);
-        let content_of = (content.len() as u64, &content);
-        let head = self.head(inode, expected, version, Base::Empty, content_of);
+        let slots_and_chunks = (content.len() as u64, &content);
+        let head = self.head(inode, expected, version, Base::Empty, slots_and_chunks);
         self.slots(content.iter().map(|(slot, chunk)| (*slot, Slot::Chunk(*chunk))).collect());
         self.push(Op::Commit { head, attrs: None })
     }
@@ -625,18 +625,18 @@ impl Draft {
 
     pub(crate) fn seal_session(
         &mut self,
-        of: CertificateHash,
+        certificate: CertificateHash,
         expected: Option<LeafHash>,
         sealed: impl Into<Vec<u8>>,
     ) -> &mut Self {
         let leaf = SealedSessionLeaf { payload: self.blob(sealed) };
-        self.push(Op::SealSession { sealed: Change { key: of, expected, leaf } })
+        self.push(Op::SealSession { sealed: Change { key: certificate, expected, leaf } })
     }
 
-    pub(crate) fn close_session(&mut self, cluster: &Cluster, of: CertificateHash) -> &mut Self {
-        let row = cluster.session(of).unwrap();
+    pub(crate) fn close_session(&mut self, cluster: &Cluster, certificate: CertificateHash) -> &mut Self {
+        let row = cluster.session(certificate).unwrap();
         let leaf = SessionLeaf { closed: true, ..row.leaf };
-        let session = Change { key: of, expected: Some(row.hash), leaf };
+        let session = Change { key: certificate, expected: Some(row.hash), leaf };
         self.push(Op::CloseSession { session })
     }
 }
@@ -672,15 +672,15 @@ impl User {
 
     /// Registers a user and opens a session.
     pub(crate) fn join(cluster: &mut Cluster, name: &str) -> Self {
-        Self::unregistered(name).joined(cluster)
+        Self::unregistered(name).register_and_log_in(cluster)
     }
 
     /// Like `join`, for a user whose keys are unlocked on a gateway.
     pub(crate) fn join_at_gateway(cluster: &mut Cluster, name: &str) -> Self {
-        Self { custody: Custody::Gateway, ..Self::unregistered(name) }.joined(cluster)
+        Self { custody: Custody::Gateway, ..Self::unregistered(name) }.register_and_log_in(cluster)
     }
 
-    fn joined(mut self, cluster: &mut Cluster) -> Self {
+    fn register_and_log_in(mut self, cluster: &mut Cluster) -> Self {
         let mut draft = Draft::new();
         let registration = self.registration(&mut draft);
         draft.push(registration);

@@ -62,32 +62,32 @@ fn fill(
     draft.create_directory(cluster, crate::kit::key(user.home, "elsewhere"), inode("elsewhere"));
     user.act(cluster, &draft);
     for (directory, names) in directories {
-        let mut made = Draft::new();
+        let mut creations = Draft::new();
         for (tag, _) in names {
             let at = EntryKey { directory: *directory, tag: *tag };
-            made.create_directory(cluster, at, inode(&format!("{directory} {tag}")));
+            creations.create_directory(cluster, at, inode(&format!("{directory} {tag}")));
         }
         if names.is_empty() {
             continue;
         }
-        user.act(cluster, &made);
-        let mut ended = Draft::new();
+        user.act(cluster, &creations);
+        let mut removals = Draft::new();
         for (tag, status) in names {
             let at = EntryKey { directory: *directory, tag: *tag };
             match status {
                 EntryStatus::Live => {}
                 EntryStatus::Deleted => {
-                    ended.remove(cluster, at, true);
+                    removals.remove(cluster, at, true);
                 }
                 EntryStatus::MovedAway => {
-                    let word = format!("{directory} {tag}");
-                    let to = crate::kit::key(inode("elsewhere"), &word);
-                    ended.rename(cluster, at, to);
+                    let name = format!("{directory} {tag}");
+                    let to = crate::kit::key(inode("elsewhere"), &name);
+                    removals.rename(cluster, at, to);
                 }
             }
         }
-        if !ended.ops.is_empty() {
-            user.act(cluster, &ended);
+        if !removals.ops.is_empty() {
+            user.act(cluster, &removals);
         }
     }
 }
@@ -107,7 +107,7 @@ proptest! {
         let mut user = User::join(&mut cluster, "alice");
         let directories: Vec<_> = neighbours().into_iter().zip([first, second, third]).collect();
         fill(&mut cluster, &mut user, &directories);
-        let want = Want { attrs: true, ..Want::default() };
+        let fields = Want { attrs: true, ..Want::default() };
         for (directory, names) in &directories {
             let expected: Vec<NameTag> = names
                 .iter()
@@ -119,7 +119,7 @@ proptest! {
                 let (mut found, mut after): (Vec<FoundEntry>, _) = (Vec::new(), from);
                 loop {
                     let (entries, next) = query::list(
-                        &cluster.tables, user.principal, directory, after.as_ref(), page, &want, deleted,
+                        &cluster.tables, user.principal, directory, after.as_ref(), page, &fields, deleted,
                     ).unwrap();
                     prop_assert!(entries.len() <= page);
                     prop_assert!(next.is_none() || entries.len() == page, "a short page ends the list");
@@ -132,8 +132,8 @@ proptest! {
                 }
                 let tags: Vec<NameTag> = found.iter().map(|entry| entry.key.tag).collect();
                 prop_assert_eq!(&tags, &expected, "{} at a time", page);
-                let here = |entry: &FoundEntry| entry.key.directory == *directory;
-                prop_assert!(found.iter().all(here));
+                let is_in_directory = |entry: &FoundEntry| entry.key.directory == *directory;
+                prop_assert!(found.iter().all(is_in_directory));
                 prop_assert!(found.iter().all(|entry| entry.attrs.is_some() && entry.head.is_none()));
             }
         }
@@ -153,9 +153,9 @@ fn pagination_survives_concurrent_changes() {
         draft.create_directory(&cluster, key(number), inode(&number.to_string()));
     }
     user.act(&mut cluster, &draft);
-    let want = Want::default();
+    let fields = Want::default();
     let (first, after) =
-        query::list(&cluster.tables, user.principal, &inode("docs"), None, 2, &want, false)
+        query::list(&cluster.tables, user.principal, &inode("docs"), None, 2, &fields, false)
             .unwrap();
     let after = after.unwrap();
     // Remove the cursor's own entry, and add others before and after it.
@@ -165,10 +165,10 @@ fn pagination_survives_concurrent_changes() {
     draft.create_directory(&cluster, key(5), inode("5"));
     draft.create_directory(&cluster, key(45), inode("45"));
     user.act(&mut cluster, &draft);
-    let (second, none) =
-        query::list(&cluster.tables, user.principal, &inode("docs"), Some(&after), 9, &want, false)
+    let (second, next_cursor) =
+        query::list(&cluster.tables, user.principal, &inode("docs"), Some(&after), 9, &fields, false)
             .unwrap();
-    assert_eq!(none, None);
+    assert_eq!(next_cursor, None);
     let seen: Vec<u8> =
         first.iter().chain(&second).map(|entry| entry.key.tag.as_bytes()[0]).collect();
     assert_eq!(seen, [10, 20, 30, 45, 50, 60]);
@@ -200,9 +200,9 @@ fn hidden_rows_count_towards_scan_limit() {
     cluster.tables.write(changes);
     let (mut steps, mut after, mut seen) = (0, None, Vec::new());
     loop {
-        let (docs, want) = (inode("docs"), Want::default());
+        let (docs, fields) = (inode("docs"), Want::default());
         let found =
-            query::list(&cluster.tables, user.principal, &docs, after.as_ref(), 100, &want, false);
+            query::list(&cluster.tables, user.principal, &docs, after.as_ref(), 100, &fields, false);
         let (found, next) = found.unwrap();
         seen.extend(found.into_iter().map(|entry| entry.key));
         steps += 1;
@@ -241,16 +241,16 @@ fn deleted_directory_can_be_listed() {
     let mut draft = Draft::new();
     draft.remove(&cluster, at, false);
     user.act(&mut cluster, &draft);
-    let want = Want { attrs: true, head: true, from_slot: 0, to_slot: 9 };
+    let fields = Want { attrs: true, head: true, from_slot: 0, to_slot: 9 };
     let tags = [at.tag, crate::kit::key(inode("docs"), "a").tag];
     // Path resolution stops at the tombstone, so list the deleted directory by its inode.
-    let steps = query::walk(&cluster.tables, user.principal, &user.home, &tags, &want).unwrap();
+    let steps = query::walk(&cluster.tables, user.principal, &user.home, &tags, &fields).unwrap();
     assert_eq!(steps.iter().map(|step| step.key).collect::<Vec<_>>(), [at]);
-    let (below, _) =
-        query::list(&cluster.tables, user.principal, &inode("docs"), None, 9, &want, false)
+    let (children, _) =
+        query::list(&cluster.tables, user.principal, &inode("docs"), None, 9, &fields, false)
             .unwrap();
-    let chunks: BTreeSet<_> = below[0].chunks.iter().copied().collect();
-    assert_eq!((below.len(), chunks.len()), (1, 2));
+    let chunks: BTreeSet<_> = children[0].chunks.iter().copied().collect();
+    assert_eq!((children.len(), chunks.len()), (1, 2));
     // Restore it under its original name, without resending the name payload.
     let row = cluster.entry(&at).unwrap();
     let mut draft = Draft::new();
@@ -259,6 +259,6 @@ fn deleted_directory_can_be_listed() {
     let Some(coffer_model::op::Op::Undelete { entry }) = draft.ops.last_mut() else { panic!() };
     entry.leaf.name = row.leaf.name;
     user.act(&mut cluster, &draft);
-    let steps = query::walk(&cluster.tables, user.principal, &user.home, &tags, &want).unwrap();
+    let steps = query::walk(&cluster.tables, user.principal, &user.home, &tags, &fields).unwrap();
     assert_eq!(steps.len(), 2);
 }

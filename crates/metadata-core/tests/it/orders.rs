@@ -35,13 +35,13 @@ fn latest_order_of_each_kind_applies() {
     cluster.apply_order(Decision::Retention { ms: 5 });
     cluster.apply_order(Decision::Retention { ms: 7 });
     cluster.apply_order(Decision::Quota { home: None, bytes: Some(1000) });
-    let ordered = Policy {
+    let updated = Policy {
         hold_ms: coffer_model::retention::HOLD_MS,
         order_number: 3,
         retention_ms: 7,
         default_quota: Some(1000),
     };
-    assert_eq!(policy(&cluster), ordered);
+    assert_eq!(policy(&cluster), updated);
     cluster.apply_order(Decision::Quota { home: None, bytes: None });
     assert_eq!(policy(&cluster).default_quota, None);
     Checker::new(cluster.id).check(&cluster.tables);
@@ -67,13 +67,13 @@ fn invalid_order_is_ignored() {
         SystemOp::Order { order, signatures }
     };
     let (id, admin) = (cluster.id, cluster.admin.clone());
-    let both: [&dyn Signer; 2] = [&admin, &second];
-    let good = sign(&first, &id, &both);
-    let SystemOp::Order { order: bytes, .. } = &good else { panic!() };
-    let purpose = both.map(|by| (by.public_key(), by.sign(Domain::Layout, &id, bytes)));
+    let both_admins: [&dyn Signer; 2] = [&admin, &second];
+    let valid_order = sign(&first, &id, &both_admins);
+    let SystemOp::Order { order: bytes, .. } = &valid_order else { panic!() };
+    let wrong_domain_signatures = both_admins.map(|by| (by.public_key(), by.sign(Domain::Layout, &id, bytes)));
     let mut long = bytes.clone();
     long.push(0);
-    let of_long = both.map(|by| (by.public_key(), by.sign(Domain::Order, &id, &long)));
+    let trailing_signatures = both_admins.map(|by| (by.public_key(), by.sign(Domain::Order, &id, &long)));
     let number = |number| Order { number, ..first.clone() };
     let quota = |home| Order { number: 1, what: Decision::Quota { home, bytes: Some(1) } };
     let rows = [
@@ -81,21 +81,21 @@ fn invalid_order_is_ignored() {
         ("one twice", sign(&first, &id, &[&admin, &admin])),
         ("a stranger", sign(&first, &id, &[&admin, &mallory])),
         ("nobody", sign(&first, &id, &[])),
-        ("another cluster", sign(&first, &ClusterId::from_bytes([1; 32]), &both)),
-        ("another purpose", SystemOp::Order { order: bytes.clone(), signatures: purpose.to_vec() }),
-        ("trailing bytes", SystemOp::Order { order: long.clone(), signatures: of_long.to_vec() }),
-        ("number 0", sign(&number(0), &id, &both)),
-        ("number 2", sign(&number(2), &id, &both)),
-        ("the last number", sign(&number(u64::MAX), &id, &both)),
-        ("a quota of nothing", sign(&quota(Some(inode("nothing"))), &id, &both)),
-        ("a quota of no home", sign(&quota(Some(inode("docs"))), &id, &both)),
+        ("another cluster", sign(&first, &ClusterId::from_bytes([1; 32]), &both_admins)),
+        ("another purpose", SystemOp::Order { order: bytes.clone(), signatures: wrong_domain_signatures.to_vec() }),
+        ("trailing bytes", SystemOp::Order { order: long.clone(), signatures: trailing_signatures.to_vec() }),
+        ("number 0", sign(&number(0), &id, &both_admins)),
+        ("number 2", sign(&number(2), &id, &both_admins)),
+        ("the last number", sign(&number(u64::MAX), &id, &both_admins)),
+        ("a quota of nothing", sign(&quota(Some(inode("nothing"))), &id, &both_admins)),
+        ("a quota of no home", sign(&quota(Some(inode("docs"))), &id, &both_admins)),
     ];
-    for (what, op) in rows {
-        check_ignored(what, &mut cluster, op);
+    for (case_name, op) in rows {
+        check_ignored(case_name, &mut cluster, op);
     }
-    check_ignored("version 1", &mut cluster.clone().at_version_1(), good.clone());
-    check_logged(&mut cluster, good.clone());
-    check_ignored("the same again", &mut cluster, good);
+    check_ignored("version 1", &mut cluster.clone().at_version_1(), valid_order.clone());
+    check_logged(&mut cluster, valid_order.clone());
+    check_ignored("the same again", &mut cluster, valid_order);
 }
 
 
@@ -142,20 +142,20 @@ fn free_ops_succeed_over_quota() {
     alice.act(&mut cluster, &draft);
     cluster.apply_order(Decision::Quota { home: Some(alice.home), bytes: Some(0) });
 
-    let mut costly: Vec<Draft> = Vec::new();
+    let mut charged_drafts: Vec<Draft> = Vec::new();
     let mut draft = Draft::new();
     draft.create_file(&cluster, key(alice.home, "c"), inode("c"), &[]);
-    costly.push(draft);
+    charged_drafts.push(draft);
     let mut draft = Draft::new();
     draft.commit(&cluster, inode("a"), &[4]);
-    costly.push(draft);
+    charged_drafts.push(draft);
     let mut draft = Draft::new();
     let at = coffer_model::object::StagedKey { inode: inode("a"), write: crate::kit::write("w") };
     draft.stage(alice.home, at, &[(0, crate::kit::chunk(9))].into(), 1);
-    costly.push(draft);
+    charged_drafts.push(draft);
     let mut draft = Draft::new();
     draft.rename(&cluster, key(alice.home, "a"), key(inode("docs"), "a"));
-    costly.push(draft);
+    charged_drafts.push(draft);
     // A restored version is charged for its payload.
     let mut draft = Draft::new();
     let head = cluster.head(inode("a")).unwrap();
@@ -163,12 +163,12 @@ fn free_ops_succeed_over_quota() {
     let mut change = draft.head(inode("a"), Some(head.hash), 2, Base::Version(1), (2, &content));
     change.change.leaf.restored = 1;
     draft.push(Op::Commit { head: change, attrs: None });
-    costly.push(draft);
+    charged_drafts.push(draft);
     let kind = coffer_model::object::Kind::File;
     let mut draft = Draft::new();
     draft.undelete(&cluster, key(inode("docs"), "b"), inode("b"), kind);
-    costly.push(draft);
-    for draft in &costly {
+    charged_drafts.push(draft);
+    for draft in &charged_drafts {
         let verb = draft.ops[0].verb();
         let rejected = outcome(&mut cluster, &mut alice, draft);
         assert_eq!(rejected, Err(Rejection::QuotaExceeded), "{verb}");
@@ -209,29 +209,29 @@ fn register(cluster: &mut Cluster, name: &str, secret: &[u8]) -> Result<u64, Rej
     outcomes[0].clone().map(|outcome| outcome.charged_bytes)
 }
 
-fn closed() -> Cluster {
+fn invite_only_cluster() -> Cluster {
     Cluster::with(&ClusterOptions { open_registration: false, ..ClusterOptions::standard() })
 }
 
 #[test]
 fn invite_admits_one_user() {
-    let mut cluster = closed();
-    let later = cluster.time().plus_ms(1000);
+    let mut cluster = invite_only_cluster();
+    let expires = cluster.time().plus_ms(1000);
     let rejected = Err(Rejection::InviteRequired);
     assert_eq!(register(&mut cluster, "alice", SECRET), rejected);
-    cluster.apply_order(invite(later));
+    cluster.apply_order(invite(expires));
     assert_eq!(register(&mut cluster, "alice", b"another secret, not ordered"), rejected);
     assert_eq!(register(&mut cluster, "alice", SECRET), Ok(256));
     assert_eq!(register(&mut cluster, "bob", SECRET), rejected, "it is used up");
-    cluster.apply_order(invite(later));
+    cluster.apply_order(invite(expires));
     assert_eq!(register(&mut cluster, "alice", SECRET), Err(Rejection::NameTaken));
     assert_eq!(
         register(&mut cluster, "bob", SECRET),
         Ok(256),
         "a rejected op does not consume the invite"
     );
-    cluster.apply_order(invite(later));
-    cluster.tick_to(later.unix_ms());
+    cluster.apply_order(invite(expires));
+    cluster.tick_to(expires.unix_ms());
     assert_eq!(register(&mut cluster, "carol", SECRET), rejected, "the invite has expired");
     Checker::new(cluster.id).check(&cluster.tables);
     check_replay(&cluster);
@@ -239,13 +239,13 @@ fn invite_admits_one_user() {
 
 #[test]
 fn invite_requires_its_secret() {
-    let mut cluster = closed();
-    let later = cluster.time().plus_ms(1000);
+    let mut cluster = invite_only_cluster();
+    let expires = cluster.time().plus_ms(1000);
     for secret in [&[1; 15][..], &[1; 65]] {
-        cluster.apply_order(Decision::Invite { invite: payload_hash(secret), expires: later });
+        cluster.apply_order(Decision::Invite { invite: payload_hash(secret), expires: expires });
         assert_eq!(register(&mut cluster, "alice", secret), Err(Rejection::InviteRequired));
     }
-    cluster.apply_order(invite(later));
+    cluster.apply_order(invite(expires));
     let mut user = User { invite: Some(payload_hash(SECRET)), ..User::unregistered("alice") };
     let mut draft = Draft::new();
     let registration = user.registration(&mut draft);
@@ -261,9 +261,9 @@ fn invite_requires_its_secret() {
 #[test]
 fn open_registration_still_consumes_invite() {
     let mut cluster = Cluster::new();
-    let later = cluster.time().plus_ms(1000);
+    let expires = cluster.time().plus_ms(1000);
     assert_eq!(register(&mut cluster, "alice", SECRET), Ok(256));
-    cluster.apply_order(invite(later));
+    cluster.apply_order(invite(expires));
     assert_eq!(register(&mut cluster, "bob", SECRET), Ok(256));
     cluster.change_descriptor(|next| next.open_registration = false);
     assert_eq!(register(&mut cluster, "carol", SECRET), Err(Rejection::InviteRequired));

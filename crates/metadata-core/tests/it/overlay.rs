@@ -38,7 +38,7 @@ fn put<T: Tables>(overlay: &mut Overlay<T>, changes: &[Change]) {
     }
 }
 
-fn written(mut tables: MemoryTables, changes: &[Change]) -> MemoryTables {
+fn with_changes(mut tables: MemoryTables, changes: &[Change]) -> MemoryTables {
     let mut overlay = Overlay::new(MemoryTables::default());
     put(&mut overlay, changes);
     tables.write(overlay.into_changes());
@@ -46,7 +46,7 @@ fn written(mut tables: MemoryTables, changes: &[Change]) -> MemoryTables {
 }
 
 /// A reference implementation of `scan`.
-fn scanned(
+fn reference_scan(
     tables: &MemoryTables,
     table: Table,
     from: &[u8],
@@ -68,29 +68,29 @@ proptest! {
         scans in prop::collection::vec((table(), bytes(), bytes(), 0usize..6), 1..12),
         keys in prop::collection::vec((table(), bytes()), 1..12),
     ) {
-        let base = written(MemoryTables::default(), &layers[0]);
+        let base = with_changes(MemoryTables::default(), &layers[0]);
         let empty = Vec::new();
         let (second, third) = (layers.get(1).unwrap_or(&empty), layers.get(2).unwrap_or(&empty));
-        let expected = written(written(base.clone(), second), third);
+        let expected = with_changes(with_changes(base.clone(), second), third);
 
-        let mut below = Overlay::new(&base);
-        put(&mut below, second);
-        let mut above = Overlay::new(&below);
-        put(&mut above, third);
+        let mut lower = Overlay::new(&base);
+        put(&mut lower, second);
+        let mut upper = Overlay::new(&lower);
+        put(&mut upper, third);
         for (table, from, to, limit) in &scans {
             for limit in [*limit, usize::MAX] {
-                let rows = scanned(&expected, *table, from, to, limit);
-                prop_assert_eq!(above.scan(*table, from, to, limit).unwrap(), rows.clone());
+                let rows = reference_scan(&expected, *table, from, to, limit);
+                prop_assert_eq!(upper.scan(*table, from, to, limit).unwrap(), rows.clone());
                 prop_assert_eq!(expected.scan(*table, from, to, limit).unwrap(), rows);
             }
         }
         for (table, key) in &keys {
-            prop_assert_eq!(above.get(*table, key).unwrap(), expected.get(*table, key).unwrap());
+            prop_assert_eq!(upper.get(*table, key).unwrap(), expected.get(*table, key).unwrap());
         }
         // Merging into the lower overlay and then writing gives the same tables.
-        let changes = above.into_changes();
-        below.merge(changes);
-        let changes = below.into_changes();
+        let changes = upper.into_changes();
+        lower.merge(changes);
+        let changes = lower.into_changes();
         let mut tables = base.clone();
         tables.write(changes);
         prop_assert_eq!(tables, expected);

@@ -103,34 +103,34 @@ fn at_most_eight_layouts_await_retirement() {
 #[test]
 fn invalid_next_layout_is_ignored() {
     let (base, _) = four_nodes(1);
-    let good = base.layout_on(2, &[0, 1, 3]);
-    let stranger = NodeId::from_bytes([1; 16]);
+    let valid = base.layout_on(2, &[0, 1, 3]);
+    let unknown_node = NodeId::from_bytes([1; 16]);
     let mallory = Key::of("mallory");
     let with = |layout: &Layout, cluster: &ClusterId, by: &Key| layout.sign(cluster, by);
     let small = Layout::new(2, 10, 1, vec![base.nodes[0].0], vec![0; 1024]).unwrap();
-    let unknown = Layout::new(2, 12, 1, vec![base.nodes[0].0, stranger], vec![0; 4096]).unwrap();
-    let signed = with(&good, &base.id, &base.admin);
+    let unknown = Layout::new(2, 12, 1, vec![base.nodes[0].0, unknown_node], vec![0; 4096]).unwrap();
+    let signed = with(&valid, &base.id, &base.admin);
     let mut long = signed.clone();
     long.push(0);
     let rows: Vec<(&str, Vec<u8>)> = vec![
         ("nothing", Vec::new()),
         ("trailing bytes", long),
-        ("by somebody else", with(&good, &base.id, &mallory)),
-        ("for another cluster", with(&good, &ClusterId::from_bytes([1; 32]), &base.admin)),
+        ("by somebody else", with(&valid, &base.id, &mallory)),
+        ("for another cluster", with(&valid, &ClusterId::from_bytes([1; 32]), &base.admin)),
         ("the same version", with(&base.layout_on(1, &[0, 1, 3]), &base.id, &base.admin)),
         ("a version too far", with(&base.layout_on(3, &[0, 1, 3]), &base.id, &base.admin)),
         ("other partitions", with(&small, &base.id, &base.admin)),
         ("a stranger", with(&unknown, &base.id, &base.admin)),
     ];
-    for (what, layout) in rows {
-        check_ignored(what, &mut base.clone(), SystemOp::NextLayout { layout });
+    for (case_name, layout) in rows {
+        check_ignored(case_name, &mut base.clone(), SystemOp::NextLayout { layout });
     }
     let op = SystemOp::NextLayout { layout: signed };
     check_ignored("version 1", &mut base.clone().at_version_1(), op.clone());
     let mut cluster = base.clone();
     check_logged(&mut cluster, op.clone());
     check_ignored("the same again", &mut cluster, op);
-    check_ignored("before the beginning", &mut before(), cluster.next_layout(&good));
+    check_ignored("before the beginning", &mut before(), cluster.next_layout(&valid));
 }
 
 fn before() -> Cluster {
@@ -146,32 +146,32 @@ fn invalid_share_proof_is_ignored() {
         let signature = by.sign(domain, cluster, &proof);
         SystemOp::ShareProof { proof, signature }
     };
-    let (node, own) = cluster.nodes[0].clone();
-    let good = ShareProof { node, layout: 1, position: 3 };
+    let (node, node_key) = cluster.nodes[0].clone();
+    let valid = ShareProof { node, layout: 1, position: 3 };
     let first = cluster.proof(0, 1, 3);
     check_logged(&mut cluster, first.clone());
     let mallory = Key::of("mallory");
-    let later = ShareProof { position: 4, ..good };
-    let stranger = ShareProof { node: NodeId::from_bytes([1; 16]), ..later };
+    let newer_proof = ShareProof { position: 4, ..valid };
+    let unknown_node = ShareProof { node: NodeId::from_bytes([1; 16]), ..newer_proof };
     let SystemOp::ShareProof { mut proof, .. } = cluster.proof(0, 1, 4) else { panic!() };
     proof.push(0);
-    let signature = own.sign(Domain::ShareProof, &id, &proof);
+    let signature = node_key.sign(Domain::ShareProof, &id, &proof);
     let rows = [
         ("the same again", first),
         ("an earlier position", cluster.proof(0, 1, 2)),
         ("a position no row has", cluster.proof(1, 1, 6)),
         ("another layout", cluster.proof(1, 2, 3)),
         ("a node without a share", cluster.proof(3, 1, 3)),
-        ("a foreign key", sign(later, &mallory, Domain::ShareProof, &id)),
-        ("a stranger", sign(stranger, &mallory, Domain::ShareProof, &id)),
-        ("another purpose", sign(later, &own, Domain::NodeReport, &id)),
+        ("a foreign key", sign(newer_proof, &mallory, Domain::ShareProof, &id)),
+        ("a stranger", sign(unknown_node, &mallory, Domain::ShareProof, &id)),
+        ("another purpose", sign(newer_proof, &node_key, Domain::NodeReport, &id)),
         ("another cluster", {
-            sign(later, &own, Domain::ShareProof, &ClusterId::from_bytes([1; 32]))
+            sign(newer_proof, &node_key, Domain::ShareProof, &ClusterId::from_bytes([1; 32]))
         }),
         ("trailing bytes", SystemOp::ShareProof { proof, signature }),
     ];
-    for (what, op) in rows {
-        check_ignored(what, &mut cluster, op);
+    for (case_name, op) in rows {
+        check_ignored(case_name, &mut cluster, op);
     }
     let op = cluster.proof(0, 1, 4);
     check_ignored("version 1", &mut cluster.clone().at_version_1(), op.clone());
@@ -210,8 +210,8 @@ fn node_lists_each_chunk_once() {
         let table = (0..4096).map(|partition| (partition / 3 + shift) % 4).collect();
         Layout::new(2, 12, 1, nodes.clone(), table).unwrap()
     };
-    let both = [third(0), third(1)];
-    for layouts in [&both[..1], &both[..]] {
+    let both_layouts = [third(0), third(1)];
+    for layouts in [&both_layouts[..1], &both_layouts[..]] {
         for node in &nodes {
             let holds = |chunk: &ChunkId| {
                 layouts.iter().any(|layout| layout.holds(*node, Partition::of(chunk, 12)))
@@ -227,8 +227,8 @@ fn node_lists_each_chunk_once() {
             }
         }
     }
-    let stranger = NodeId::from_bytes([1; 16]);
-    assert_eq!(rows_of(&cluster, &both, stranger, 9), (Vec::new(), 1));
+    let unknown_node = NodeId::from_bytes([1; 16]);
+    assert_eq!(rows_of(&cluster, &both_layouts, unknown_node, 9), (Vec::new(), 1));
 }
 
 /// Covers the extremes of the chunk ID space, with several partition sizes.

@@ -58,12 +58,12 @@ fn remove(cluster: &mut Cluster, user: &mut User, name: &str) {
     user.act(cluster, &draft);
 }
 
-/// Asserts that the draft's last op, signed by the user's session, is rejected with `why`.
-fn check_rejected(what: &str, cluster: &Cluster, user: &User, draft: &Draft, why: &Rejection) {
+/// Asserts that the draft's last op, signed by the user's session, is rejected with `expected`.
+fn check_rejected(case_name: &str, cluster: &Cluster, user: &User, draft: &Draft, expected: &Rejection) {
     let (mut cluster, mut user) = (cluster.clone(), user.clone());
     let reply = cluster.submit(&user.sign(&cluster, draft));
-    let Reply::Bundle { outcomes, .. } = reply else { panic!("{what}: {reply:?}") };
-    assert_eq!(outcomes.last(), Some(&Err(why.clone())), "{what}");
+    let Reply::Bundle { outcomes, .. } = reply else { panic!("{case_name}: {reply:?}") };
+    assert_eq!(outcomes.last(), Some(&Err(expected.clone())), "{case_name}");
 }
 
 
@@ -88,8 +88,8 @@ fn removed_file_is_purged_after_retention() {
     assert_eq!(used(&cluster, &alice), before, "the usage is refunded");
     assert_eq!(query::deleted_inodes(&cluster.tables).unwrap(), 0);
     for table in [Table::Rows, Table::Feed, Table::Pages, Table::Versions, Table::Heads] {
-        let left = cluster.tables.scan(table, &[], &[u8::MAX; 80], 9).unwrap();
-        assert!(left.is_empty(), "{}", table.name());
+        let remaining = cluster.tables.scan(table, &[], &[u8::MAX; 80], 9).unwrap();
+        assert!(remaining.is_empty(), "{}", table.name());
     }
     assert!(cluster.entry(&key(alice.home, "a")).is_none(), "the tombstone is purged too");
     // Feed positions are never reused.
@@ -171,7 +171,7 @@ fn large_file_is_purged_in_steps() {
     let mut bob = User::join(&mut cluster, "bob");
     // Bob references some of the same chunks.
     put_file(&mut cluster, &mut bob, "of bob", 0..300);
-    let of_bob = (
+    let bob_before = (
         used(&cluster, &bob),
         query::content(&cluster.tables, bob.principal, &inode("of bob"), 0, 0, 300)
             .unwrap()
@@ -197,8 +197,8 @@ fn large_file_is_purged_in_steps() {
     let steps = purge_all(&mut cluster, inode("a"));
     assert!((4..9).contains(&steps), "{steps} steps");
     assert_eq!(used(&cluster, &alice), Usage { bytes: 256, inodes: 1, rows: 0 });
-    let still = query::content(&cluster.tables, bob.principal, &inode("of bob"), 0, 0, 300);
-    assert_eq!((used(&cluster, &bob), still.unwrap().unwrap()), of_bob);
+    let bob_content = query::content(&cluster.tables, bob.principal, &inode("of bob"), 0, 0, 300);
+    assert_eq!((used(&cluster, &bob), bob_content.unwrap().unwrap()), bob_before);
     let layouts = cluster.layouts().layouts;
     let node = cluster.nodes[0].0;
     let (rows, _, _) = query::feed(&cluster.tables, &layouts, node, 0, 9999).unwrap();
@@ -240,9 +240,9 @@ fn directory_purge_queues_children() {
     assert_eq!(due(&cluster), [inode("first"), inode("second"), docs]);
     assert!(purge_all(&mut cluster, docs) > 1);
     // Direct children are now queued for their own purge. Deeper items are not yet.
-    let waiting = due(&cluster);
-    assert_eq!(waiting.len(), 303);
-    assert!(waiting.contains(&inode("deep")) && !waiting.contains(&inode("f")));
+    let queued = due(&cluster);
+    assert_eq!(queued.len(), 303);
+    assert!(queued.contains(&inode("deep")) && !queued.contains(&inode("f")));
     // An orphaned inode can still be restored elsewhere.
     let mut draft = Draft::new();
     draft.undelete(&cluster, key(alice.home, "saved"), inode("0 7"), Kind::Directory);
@@ -287,9 +287,9 @@ fn tombstone_of_purged_inode_is_hidden() {
     alice.act(&mut cluster, &draft);
     remove(&mut cluster, &mut alice, "b");
     let shown = |cluster: &Cluster| {
-        let want = query::Want::default();
-        let (tables, who) = (&cluster.tables, alice.principal);
-        query::list(tables, who, &alice.home, None, 9, &want, true).unwrap().0.len()
+        let fields = query::Want::default();
+        let (tables, caller) = (&cluster.tables, alice.principal);
+        query::list(tables, caller, &alice.home, None, 9, &fields, true).unwrap().0.len()
     };
     assert_eq!(shown(&cluster), 2);
     cluster.tick_by(1001);
@@ -312,19 +312,19 @@ fn staged_parts_cannot_purge_home() {
     let at = StagedKey { inode: bob.home, write: write("w") };
     let draft = stage(&cluster, &alice, at, 0..300);
     alice.act(&mut cluster, &draft);
-    let mut late = cluster.clone();
+    let mut purging_cluster = cluster.clone();
     User::join(&mut cluster, "bob");
     cluster.tick_by(1);
     assert_eq!(due(&cluster), []);
     check_ignored("a home", &mut cluster, purge(bob.home));
 
-    late.tick_by(1);
-    check_logged(&mut late, purge(bob.home));
+    purging_cluster.tick_by(1);
+    check_logged(&mut purging_cluster, purge(bob.home));
     let mut draft = Draft::new();
     let registration = bob.registration(&mut draft);
     draft.push(registration);
-    let submission = bob.clone().by_identity(&late, &draft);
-    let Reply::Bundle { outcomes, .. } = late.submit(&submission) else { panic!() };
+    let submission = bob.clone().by_identity(&purging_cluster, &draft);
+    let Reply::Bundle { outcomes, .. } = purging_cluster.submit(&submission) else { panic!() };
     assert_eq!(outcomes, [Err(Rejection::InodeExists)]);
 }
 
@@ -361,7 +361,7 @@ fn abandoned_upload_is_purged() {
     cluster.tick_by(401);
     assert_eq!(due(&cluster), [inode("big")]);
 
-    let mut taken = cluster.clone();
+    let mut committed_cluster = cluster.clone();
     let mut other = alice.clone();
     let mut draft = Draft::new();
     let content = (0..301).map(|number| (number, chunk(number))).collect();
@@ -370,9 +370,9 @@ fn abandoned_upload_is_purged() {
     let entry = draft.entry(key(alice.home, "big"), None, inode("big"), Kind::File);
     let attrs = draft.attrs(inode("big"), None, "new");
     draft.push(Op::Create { entry, attrs, head: Some(head) });
-    other.act(&mut taken, &draft);
-    assert_eq!(due(&taken), [], "what has become a file is not abandoned");
-    check_ignored("a file", &mut taken, purge(inode("big")));
+    other.act(&mut committed_cluster, &draft);
+    assert_eq!(due(&committed_cluster), [], "what has become a file is not abandoned");
+    check_ignored("a file", &mut committed_cluster, purge(inode("big")));
 
     check_logged(&mut cluster, purge(inode("big")));
     check_rejected("too late", &cluster, &alice, &draft, &Rejection::InodeExists);

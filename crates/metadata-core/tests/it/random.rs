@@ -219,7 +219,7 @@ struct Run {
     past: BTreeMap<u64, TreeModel>,
     sent: Vec<(Submission, Reply)>,
     /// How often each outcome was seen.
-    seen: BTreeMap<String, u64>,
+    outcome_counts: BTreeMap<String, u64>,
 }
 
 impl Run {
@@ -232,9 +232,9 @@ impl Run {
             world.register(user.principal, &user.registration(&mut Draft::new()));
         }
         let checker = Checker::new(cluster.id);
-        let (sent, seen, quota) = (Vec::new(), BTreeMap::new(), None);
+        let (sent, outcome_counts, quota) = (Vec::new(), BTreeMap::new(), None);
         let past = BTreeMap::new();
-        Self { cluster, users, world, checker, fresh: 0, reports: 0, quota, past, sent, seen }
+        Self { cluster, users, world, checker, fresh: 0, reports: 0, quota, past, sent, outcome_counts }
     }
 
     /// Upgrades to core version 5, which keeps name history.
@@ -322,7 +322,7 @@ impl Run {
             check_logged(&mut self.cluster, SystemOp::Purge { inode });
         }
         self.world.purge(inode);
-        *self.seen.entry("purge applied".to_owned()).or_default() += 1;
+        *self.outcome_counts.entry("purge applied".to_owned()).or_default() += 1;
     }
 
     /// Builds a step's ops. Each assumes that the earlier ones succeed, even if a fault makes them fail.
@@ -368,11 +368,11 @@ impl Run {
             let changes = slots.map(|slots| slots.changes.as_slice()).unwrap_or_default();
             let case = OpInput { author: caller, op, changes, blobs: &blobs, time, sequence };
             let violations = self.world.violations(&case);
-            let over = violations.is_empty() && self.over_quota(&case);
-            let what = match outcome {
+            let is_over_quota = violations.is_empty() && self.over_quota(&case);
+            let outcome_name = match outcome {
                 Ok(outcome) => {
                     assert_eq!(violations, [], "op {index} was applied: {op:?}");
-                    assert!(!over, "op {index} was applied beyond the quota: {op:?}");
+                    assert!(!is_over_quota, "op {index} was applied beyond the quota: {op:?}");
                     let cost = self.world.apply(&case);
                     assert_eq!(outcome.charged_bytes, cost, "op {index}: {op:?}");
                     format!("{} applied", op.verb())
@@ -381,17 +381,17 @@ impl Run {
                     // The cost of an op that is invalid anyway is unknown, so a quota rejection is also accepted.
                     let quota = *rejection == Rejection::QuotaExceeded
                         && self.quota.is_some()
-                        && (over || !violations.is_empty());
+                        && (is_over_quota || !violations.is_empty());
                     assert!(
                         quota || violations.iter().any(|reason| same(reason, rejection)),
                         "op {index} was rejected ({rejection:?}), not for {violations:?}: {op:?}"
                     );
                     let rejection = format!("{rejection:?}");
-                    let word = rejection.split([' ', '(']).next().unwrap_or_default().to_owned();
-                    format!("{} {word}", op.verb())
+                    let variant = rejection.split([' ', '(']).next().unwrap_or_default().to_owned();
+                    format!("{} {variant}", op.verb())
                 }
             };
-            *self.seen.entry(what).or_default() += 1;
+            *self.outcome_counts.entry(outcome_name).or_default() += 1;
         }
     }
 
@@ -423,8 +423,8 @@ impl Run {
     /// A retry gets the original result and changes nothing.
     fn repeat(&mut self, submission: &Submission, reply: &Reply) {
         let Reply::Bundle { outcomes, revision, .. } = reply.clone() else { panic!("{reply:?}") };
-        let again = self.cluster.submit(submission);
-        assert_eq!(again, Reply::Bundle { outcomes, revision, repeated: true });
+        let retry_reply = self.cluster.submit(submission);
+        assert_eq!(retry_reply, Reply::Bundle { outcomes, revision, repeated: true });
     }
 
     fn check(&mut self, page: usize) {
@@ -433,14 +433,14 @@ impl Run {
         for at in 0..2 {
             let (owner, stranger) = (&self.users[at], &self.users[1 - at]);
             self.check_directory(owner.principal, owner.home, page);
-            let want = Want::default();
+            let fields = Want::default();
             let denied = query::list(
                 &self.cluster.tables,
                 stranger.principal,
                 &owner.home,
                 None,
                 1,
-                &want,
+                &fields,
                 true,
             );
             assert!(matches!(denied, Err(QueryError::Denied)), "{denied:?}");
@@ -470,11 +470,11 @@ impl Run {
         page: usize,
     ) {
         let tables = &self.cluster.tables;
-        let want = Want { attrs: true, head: true, from_slot: 0, to_slot: u64::MAX };
+        let fields = Want { attrs: true, head: true, from_slot: 0, to_slot: u64::MAX };
         let (mut found, mut after) = (Vec::new(), None);
         loop {
             let (some, next) =
-                query::list_at(tables, caller, &directory, after.as_ref(), page, &want, at)
+                query::list_at(tables, caller, &directory, after.as_ref(), page, &fields, at)
                     .unwrap();
             found.extend(some);
             after = next;
@@ -491,7 +491,7 @@ impl Run {
         assert_eq!(tags, names.iter().map(|(tag, _)| *tag).collect::<Vec<_>>(), "at {at}");
         for (entry, (tag, name)) in found.iter().zip(names) {
             let walked =
-                query::walk_at(tables, caller, &directory, &[*tag], &want, at).unwrap().pop();
+                query::walk_at(tables, caller, &directory, &[*tag], &fields, at).unwrap().pop();
             assert_eq!(walked.as_ref(), Some(entry));
             assert_eq!(self.leaf(entry), name.leaf);
             let inode = name.leaf.inode;
@@ -512,8 +512,8 @@ impl Run {
     fn check_directory(&self, caller: PrincipalId, directory: InodeId, page: usize) {
         let item = &self.world.inodes[&directory];
         let tables = &self.cluster.tables;
-        let want = Want { attrs: true, head: true, from_slot: 0, to_slot: u64::MAX };
-        let found = list_all(tables, caller, directory, page, &want, true);
+        let fields = Want { attrs: true, head: true, from_slot: 0, to_slot: u64::MAX };
+        let found = list_all(tables, caller, directory, page, &fields, true);
         let expected: Vec<EntryKey> = item
             .names
             .iter()
@@ -525,14 +525,14 @@ impl Run {
             .map(|(tag, _)| EntryKey { directory, tag: *tag })
             .collect();
         assert_eq!(found.iter().map(|entry| entry.key).collect::<Vec<_>>(), expected);
-        let mut below = Vec::new();
+        let mut subdirectories = Vec::new();
         for entry in &found {
             let name = self.world.name(&entry.key).unwrap();
             assert_eq!(self.leaf(entry), name.leaf);
             assert_eq!(payload_hash(&entry.entry.payload), name.leaf.name);
             self.check_inode(caller, name.leaf.inode, entry);
             if name.leaf.kind == Kind::Directory && name.leaf.state == EntryState::Live {
-                below.push(name.leaf.inode);
+                subdirectories.push(name.leaf.inode);
             }
         }
         let live = list_all(tables, caller, directory, page, &Want::default(), false);
@@ -542,7 +542,7 @@ impl Run {
             .map(|entry| entry.key)
             .collect();
         assert_eq!(live.iter().map(|entry| entry.key).collect::<Vec<_>>(), expected);
-        for directory in below {
+        for directory in subdirectories {
             self.check_directory(caller, directory, page);
         }
     }
@@ -612,13 +612,13 @@ fn list_all(
     caller: PrincipalId,
     directory: InodeId,
     page: usize,
-    want: &Want,
+    fields: &Want,
     deleted: bool,
 ) -> Vec<FoundEntry> {
     let (mut all, mut after) = (Vec::new(), None);
     loop {
         let (found, next) =
-            query::list(tables, caller, &directory, after.as_ref(), page, want, deleted).unwrap();
+            query::list(tables, caller, &directory, after.as_ref(), page, fields, deleted).unwrap();
         assert!(found.len() <= page);
         all.extend(found);
         if next.is_none() {
@@ -676,15 +676,15 @@ fn run(steps: &[Step], page: usize, history_after: usize) -> Run {
     let sent = std::mem::take(&mut run.sent);
     let before = run.cluster.tables.clone();
     for (submission, reply) in &sent {
-        let again = run.cluster.submit(submission);
-        let first = match (reply.clone(), &again) {
+        let retry_reply = run.cluster.submit(submission);
+        let first = match (reply.clone(), &retry_reply) {
             (_, Reply::Refused(BundleRejection::Expired(_))) => continue,
             (Reply::Bundle { outcomes, revision, .. }, _) => {
                 Reply::Bundle { outcomes, revision, repeated: true }
             }
             (other, _) => panic!("{other:?}"),
         };
-        assert_eq!(again, first);
+        assert_eq!(retry_reply, first);
     }
     assert_eq!(run.cluster.tables, before);
     run
@@ -722,22 +722,22 @@ fn random_bundles_meet_most_refusals() {
     };
     let mut seen: BTreeMap<String, u64> = BTreeMap::new();
     for seed in 0..6 {
-        let mut once = Run::new();
+        let mut first_run = Run::new();
         for step in steps(seed) {
-            once.step(&step);
+            first_run.step(&step);
         }
-        once.check(3);
+        first_run.check(3);
         // Two runs with the same seed must produce identical tables.
         if seed == 0 {
-            let mut twice = Run::new();
+            let mut second_run = Run::new();
             for step in steps(seed) {
-                twice.step(&step);
+                second_run.step(&step);
             }
-            assert!(once.cluster.tables.rows().eq(twice.cluster.tables.rows()));
-            check_replay(&once.cluster);
+            assert!(first_run.cluster.tables.rows().eq(second_run.cluster.tables.rows()));
+            check_replay(&first_run.cluster);
         }
-        for (what, times) in once.seen {
-            *seen.entry(what).or_default() += times;
+        for (outcome_name, times) in first_run.outcome_counts {
+            *seen.entry(outcome_name).or_default() += times;
         }
     }
     let rejections = [
@@ -756,7 +756,7 @@ fn random_bundles_meet_most_refusals() {
         "QuotaExceeded",
     ];
     for rejection in rejections {
-        assert!(seen.keys().any(|what| what.ends_with(rejection)), "never seen: {rejection}");
+        assert!(seen.keys().any(|outcome_name| outcome_name.ends_with(rejection)), "never seen: {rejection}");
     }
     for verb in ["create", "commit", "stage", "set_attrs", "rename", "remove", "undelete", "purge"]
     {

@@ -97,18 +97,18 @@ fn objects(tables: &MemoryTables) -> Vec<(Table, Vec<u8>, Vec<u8>)> {
 }
 
 
-fn check_bundle(what: &str, expected: &BundleRejection, make: impl Fn(&mut Fixture) -> Vec<u8>) {
+fn check_bundle(case_name: &str, expected: &BundleRejection, make: impl Fn(&mut Fixture) -> Vec<u8>) {
     let mut fixture = Fixture::new();
     let bytes = make(&mut fixture);
     let before = fixture.cluster.tables.clone();
     let reply = fixture.cluster.apply(&Command::Submission(bytes));
-    let same = match (&reply, expected) {
+    let is_expected = match (&reply, expected) {
         (Reply::Refused(BundleRejection::Malformed(_)), BundleRejection::Malformed(_)) => true,
         (Reply::Refused(found), expected) => found == expected,
         _ => false,
     };
-    assert!(same, "{what}: {reply:?}, not {expected:?}");
-    assert_eq!(fixture.cluster.tables, before, "{what}: changed something");
+    assert!(is_expected, "{case_name}: {reply:?}, not {expected:?}");
+    assert_eq!(fixture.cluster.tables, before, "{case_name}: changed something");
 }
 
 fn malformed() -> BundleRejection {
@@ -124,21 +124,21 @@ fn tamper_header(submission: &mut Submission, change: impl Fn(&mut Header)) {
 
 
 
-fn check_op(what: &str, expected: &Rejection, fixture: &mut Fixture, draft: &Draft) {
+fn check_op(case_name: &str, expected: &Rejection, fixture: &mut Fixture, draft: &Draft) {
     let before = objects(&fixture.cluster.tables);
     let reply = fixture.cluster.submit(&fixture.alice.sign(&fixture.cluster, draft));
-    check_rejected(what, expected, &reply, draft.ops.len() - 1);
+    check_rejected(case_name, expected, &reply, draft.ops.len() - 1);
     assert!(
         draft.ops.len() > 1 || objects(&fixture.cluster.tables) == before,
-        "{what}: left a trace"
+        "{case_name}: left a trace"
     );
 }
 
-fn check_rejected(what: &str, expected: &Rejection, reply: &Reply, at: usize) {
-    let Reply::Bundle { outcomes, .. } = reply else { panic!("{what}: {reply:?}") };
+fn check_rejected(case_name: &str, expected: &Rejection, reply: &Reply, at: usize) {
+    let Reply::Bundle { outcomes, .. } = reply else { panic!("{case_name}: {reply:?}") };
     match &outcomes[at] {
         Err(rejection) if same(expected, rejection) => {}
-        other => panic!("{what}: {other:?}, not {expected:?}"),
+        other => panic!("{case_name}: {other:?}, not {expected:?}"),
     }
 }
 
@@ -498,17 +498,17 @@ fn invalid_ops_get_specific_rejections() {
             });
         }),
     ];
-    for (what, expected, make) in rows {
+    for (case_name, expected, make) in rows {
         let mut fixture = Fixture::new();
         let mut draft = Draft::new();
         make(&fixture, &mut draft);
-        check_op(what, &expected, &mut fixture, &draft);
+        check_op(case_name, &expected, &mut fixture, &draft);
     }
 }
 
-fn stage(draft: &mut Draft, directory: InodeId, of: InodeId) {
+fn stage(draft: &mut Draft, directory: InodeId, file: InodeId) {
     let chunks = [(0, chunk(1))].into();
-    draft.stage(directory, StagedKey { inode: of, write: write("w") }, &chunks, 1);
+    draft.stage(directory, StagedKey { inode: file, write: write("w") }, &chunks, 1);
 }
 
 fn edit_entry(draft: &mut Draft, edit: impl FnOnce(&mut Change<EntryKey, EntryLeaf>)) {
@@ -625,7 +625,7 @@ fn conflict_reports_current_hash() {
             Object::Session(s.alice.certificate)
         }),
     ];
-    for (what, exists, corrupt) in rows {
+    for (case_name, exists, corrupt) in rows {
         let mut fixture = Fixture::new();
         let mut draft = Draft::new();
         let object = corrupt(&fixture, &mut draft, wrong);
@@ -637,8 +637,8 @@ fn conflict_reports_current_hash() {
             Object::Session(of) => fixture.cluster.session(*of).map(|row| row.hash),
             other => panic!("{other:?}"),
         };
-        assert_eq!(current.is_some(), exists, "{what}");
-        check_op(what, &Rejection::Conflict { object, current }, &mut fixture, &draft);
+        assert_eq!(current.is_some(), exists, "{case_name}");
+        check_op(case_name, &Rejection::Conflict { object, current }, &mut fixture, &draft);
     }
 }
 
@@ -672,15 +672,15 @@ fn dependent_op_fails_with_rejected_op() {
 /// A commit is accepted until log time passes its receipts' expiry, inclusive.
 #[test]
 fn commit_requires_unexpired_receipts() {
-    for (late, good) in [(0, true), (1, false)] {
+    for (late_ms, is_accepted) in [(0, true), (1, false)] {
         let mut fixture = Fixture::new();
         let until = fixture.cluster.time().plus_ms(30_000);
         let mut draft = Draft::new();
         draft.commit(&fixture.cluster, inode("a"), &[7, 8]);
         edit_head(&mut draft, |head| head.receipts_until = Some(until));
-        fixture.cluster.tick_to(until.unix_ms() + late);
+        fixture.cluster.tick_to(until.unix_ms() + late_ms);
         let reply = fixture.cluster.submit(&fixture.alice.sign(&fixture.cluster, &draft));
-        if good {
+        if is_accepted {
             assert_eq!(applied(&reply), 1);
         } else {
             check_rejected("late", &Rejection::ReceiptsExpired, &reply, 0);
@@ -692,28 +692,28 @@ fn commit_requires_unexpired_receipts() {
 fn path_depth_is_limited() {
     let mut fixture = Fixture::new();
     let mut draft = Draft::new();
-    let mut at = fixture.alice.home;
+    let mut deepest = fixture.alice.home;
     // The home's root counts as one level, so 255 more directories fit.
     for depth in 1..PATH_DEPTH_MAX {
         let next = inode(&format!("depth {depth}"));
-        draft.create_directory(&fixture.cluster, key(at, "d"), next);
-        at = next;
+        draft.create_directory(&fixture.cluster, key(deepest, "d"), next);
+        deepest = next;
     }
     fixture.alice.act(&mut fixture.cluster, &draft);
     let mut draft = Draft::new();
-    draft.create_directory(&fixture.cluster, key(at, "d"), inode("too deep"));
+    draft.create_directory(&fixture.cluster, key(deepest, "d"), inode("too deep"));
     check_op("create", &Rejection::TooDeep, &mut fixture, &draft);
     let mut draft = Draft::new();
-    draft.rename(&fixture.cluster, fixture.home("file"), key(at, "f"));
+    draft.rename(&fixture.cluster, fixture.home("file"), key(deepest, "f"));
     check_op("rename", &Rejection::TooDeep, &mut fixture, &draft);
     let mut draft = Draft::new();
-    draft.undelete(&fixture.cluster, key(at, "f"), inode("gone"), Kind::Directory);
+    draft.undelete(&fixture.cluster, key(deepest, "f"), inode("gone"), Kind::Directory);
     check_op("undelete", &Rejection::TooDeep, &mut fixture, &draft);
     // The deepest directory can be changed itself, and removed.
-    let above = inode(&format!("depth {}", PATH_DEPTH_MAX - 2));
+    let parent = inode(&format!("depth {}", PATH_DEPTH_MAX - 2));
     let mut draft = Draft::new();
-    draft.set_attrs(&fixture.cluster, at, "deep");
-    draft.remove(&fixture.cluster, key(above, "d"), true);
+    draft.set_attrs(&fixture.cluster, deepest, "deep");
+    draft.remove(&fixture.cluster, key(parent, "d"), true);
     fixture.alice.act(&mut fixture.cluster, &draft);
 }
 

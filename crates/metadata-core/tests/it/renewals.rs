@@ -28,37 +28,37 @@ pub(crate) struct Renewal {
     user: Change<UserName, UserLeaf>,
     vault: Change<InodeId, VaultLeaf>,
     /// The new identity key, which co-signs the new user record.
-    by: Key,
+    new_identity: Key,
 }
 
 impl Renewal {
-    pub(crate) fn of(cluster: &Cluster, draft: &mut Draft, user: &User, to: &str) -> Self {
+    pub(crate) fn of(cluster: &Cluster, draft: &mut Draft, user: &User, label: &str) -> Self {
         let row = cluster.user(&user.name).unwrap();
         let home = cluster.vault(user.home).unwrap();
-        let by = Key::of(to);
+        let new_identity = Key::of(label);
         let leaf = UserLeaf {
-            identity: by.public_key(),
+            identity: new_identity.public_key(),
             hpke: [8; 32],
-            keyring: draft.blob(format!("keyring of {to}")),
+            keyring: draft.blob(format!("keyring of {label}")),
             keyring_epoch: row.leaf.keyring_epoch + 1,
-            login_record: draft.blob(format!("login record of {to}")),
+            login_record: draft.blob(format!("login record of {label}")),
             ..row.leaf
         };
         let vault = VaultLeaf {
             epoch: home.leaf.epoch + 1,
-            key_commitment: Hash::of("test", to.as_bytes()),
+            key_commitment: Hash::of("test", label.as_bytes()),
             ..home.leaf
         };
         Self {
             user: Change { key: user.name.clone(), expected: Some(row.hash), leaf },
             vault: Change { key: user.home, expected: Some(home.hash), leaf: vault },
-            by,
+            new_identity,
         }
     }
 
     pub(crate) fn op(self, cluster: &Cluster, previous: &Key) -> Op {
         let signed = renewal_bytes(&previous.public_key(), &self.user.leaf);
-        let consent = self.by.sign(Domain::Renewal, &cluster.id, &signed);
+        let consent = self.new_identity.sign(Domain::Renewal, &cluster.id, &signed);
         Op::RenewUser { user: self.user, vault: self.vault, consent }
     }
 }
@@ -73,7 +73,7 @@ fn rotation_requires_both_identities() {
     let home = Rejection::Invalid(Rule::UserRenewal);
     type Break = fn(&mut Renewal);
     let broken: [(Break, Rejection); 7] = [
-        (|it| it.by = Key::of("somebody else"), Rejection::Denied),
+        (|it| it.new_identity = Key::of("somebody else"), Rejection::Denied),
         (|it| it.user.leaf.home = InodeId::from_bytes([1; 16]), only_keys.clone()),
         (|it| it.user.leaf.keyring_epoch += 1, only_keys.clone()),
         (|it| it.vault.leaf.epoch += 1, home.clone()),

@@ -29,12 +29,12 @@ fn set_policy(cluster: &mut Cluster) {
     cluster.change_descriptor(|next| next.replacement = Some(policy));
 }
 
-fn unregistered(word: &str) -> (NodeId, Key) {
-    (NodeId::from_bytes(id16(word)), Key::of(word))
+fn new_node(label: &str) -> (NodeId, Key) {
+    (NodeId::from_bytes(id16(label)), Key::of(label))
 }
 
 /// The next descriptor, in which `new` replaces the node at index `at`.
-fn replaced(cluster: &Cluster, at: usize, new: &(NodeId, Key)) -> Descriptor {
+fn descriptor_with_replacement(cluster: &Cluster, at: usize, new: &(NodeId, Key)) -> Descriptor {
     let previous = cluster.descriptor();
     let lost = previous.nodes[at].id;
     previous.with_node_replaced(lost, new.0, new.1.public_key()).unwrap()
@@ -54,9 +54,9 @@ fn replacement_node_must_prove_share() {
     let proof = cluster.proof(1, 1, 3);
     check_logged(&mut cluster, proof);
 
-    let (lost, new) = (cluster.nodes[1].0, unregistered("a new node"));
+    let (lost, new) = (cluster.nodes[1].0, new_node("a new node"));
     let before = cluster.layouts().current().clone();
-    let next = replaced(&cluster, 1, &new);
+    let next = descriptor_with_replacement(&cluster, 1, &new);
     let op = cluster.replacement(&next, &token(), 2);
     check_logged(&mut cluster, op.clone());
     assert_eq!(cluster.descriptor(), next);
@@ -82,10 +82,10 @@ fn replacement_node_must_prove_share() {
     check_ignored("a report by the lost one", &mut cluster, report);
 
     cluster.nodes[1] = new;
-    for (node, left) in [(0, 2), (2, 2), (1, 1)] {
+    for (node, layout_count) in [(0, 2), (2, 2), (1, 1)] {
         let proof = cluster.proof(node, 2, 3);
         check_logged(&mut cluster, proof);
-        assert_eq!(cluster.layouts().signed.len(), left);
+        assert_eq!(cluster.layouts().signed.len(), layout_count);
     }
     // Administrators can build on the resulting layout.
     let layout = cluster.layout_on(3, &[1, 0, 2]);
@@ -120,9 +120,9 @@ fn member_replacement_keeps_layout() {
 #[test]
 fn unauthorised_replacement_is_ignored() {
     let base = with_policy();
-    let new = unregistered("a new node");
-    let next = replaced(&base, 0, &new);
-    let good = base.replacement(&next, &token(), 2);
+    let new = new_node("a new node");
+    let next = descriptor_with_replacement(&base, 0, &new);
+    let valid_op = base.replacement(&next, &token(), 2);
     let rows: Vec<(&str, SystemOp)> = vec![
         ("another token", base.replacement(&next, &Key::of("mallory"), 3)),
         ("no majority", base.replacement(&next, &token(), 1)),
@@ -132,18 +132,18 @@ fn unauthorised_replacement_is_ignored() {
             base.replacement(&next, &token(), 3)
         }),
     ];
-    for (what, op) in rows {
-        check_ignored(what, &mut base.clone(), op);
+    for (case_name, op) in rows {
+        check_ignored(case_name, &mut base.clone(), op);
     }
-    check_logged(&mut base.clone(), good);
+    check_logged(&mut base.clone(), valid_op);
 
     let mut version_2 = Cluster::new();
     set_policy(&mut version_2);
-    let op = version_2.replacement(&replaced(&version_2, 0, &new), &token(), 3);
+    let op = version_2.replacement(&descriptor_with_replacement(&version_2, 0, &new), &token(), 3);
     check_ignored("version 2", &mut version_2, op);
-    let without = Cluster::new().at_version_3();
-    let op = without.replacement(&replaced(&without, 0, &new), &token(), 3);
-    check_ignored("no policy", &mut without.clone(), op);
+    let no_policy = Cluster::new().at_version_3();
+    let op = no_policy.replacement(&descriptor_with_replacement(&no_policy, 0, &new), &token(), 3);
+    check_ignored("no policy", &mut no_policy.clone(), op);
 }
 
 /// Replacement nodes that are themselves lost before they catch up cannot accumulate previous layouts without bound.
@@ -151,13 +151,13 @@ fn unauthorised_replacement_is_ignored() {
 fn replacements_respect_previous_layout_limit() {
     let mut cluster = with_policy();
     for number in 0..8 {
-        let new = unregistered(&format!("newcomer {number}"));
-        let op = cluster.replacement(&replaced(&cluster, 0, &new), &token(), 2);
+        let new = new_node(&format!("newcomer {number}"));
+        let op = cluster.replacement(&descriptor_with_replacement(&cluster, 0, &new), &token(), 2);
         check_logged(&mut cluster, op);
         cluster.nodes[0] = new;
     }
-    let new = unregistered("newcomer 8");
-    let op = cluster.replacement(&replaced(&cluster, 0, &new), &token(), 2);
+    let new = new_node("newcomer 8");
+    let op = cluster.replacement(&descriptor_with_replacement(&cluster, 0, &new), &token(), 2);
     check_ignored("a ninth", &mut cluster, op.clone());
     let proofs: Vec<SystemOp> = (0..3).map(|node| cluster.proof(node, 9, 0)).collect();
     for proof in proofs {
@@ -171,7 +171,7 @@ fn replacements_respect_previous_layout_limit() {
 fn replacing_empty_node_keeps_layout() {
     let mut cluster = with_policy();
     cluster.add_node();
-    let op = cluster.replacement(&replaced(&cluster, 3, &unregistered("new")), &token(), 2);
+    let op = cluster.replacement(&descriptor_with_replacement(&cluster, 3, &new_node("new")), &token(), 2);
     check_logged(&mut cluster, op);
     assert_eq!(cluster.layouts().current().version(), 1);
 }

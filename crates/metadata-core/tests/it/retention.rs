@@ -73,13 +73,13 @@ impl World {
     }
 
     /// Advances log time a day at a time, so that it does not count as a clock jump, then runs all due purges.
-    fn pass(&mut self, mut ms: u64) {
+    fn advance_time(&mut self, mut ms: u64) {
         while ms > 0 {
             self.cluster.tick_by(ms.min(DAY_MS));
             ms -= ms.min(DAY_MS);
         }
         self.log_in();
-        self.settle();
+        self.run_due_purges();
     }
 
     /// The scans that a leader would start now.
@@ -108,7 +108,7 @@ impl World {
         is_busy || !scan.is_done()
     }
 
-    fn settle(&mut self) {
+    fn run_due_purges(&mut self) {
         let mut before = 0;
         while before != self.cluster.revision() {
             before = self.cluster.revision();
@@ -126,7 +126,7 @@ impl World {
     }
 
     /// The number of versions that remain of `a` and of `b`.
-    fn kept(&self) -> (usize, usize) {
+    fn version_counts(&self) -> (usize, usize) {
         (self.versions("a"), self.versions("b"))
     }
 
@@ -149,7 +149,7 @@ fn purge_removes_prior_history_after_hold() {
     let mut world = World::with_history();
     world.request(world.name("docs"), ALL);
     world.act(|draft, cluster| draft.commit(cluster, inode("a"), &[5]));
-    world.pass(HOLD_MS - 1);
+    world.advance_time(HOLD_MS - 1);
     let request = pending_requests(&world.cluster.tables).unwrap()[0].made.at;
     for op in [
         SystemOp::Purge { inode: inode("b") },
@@ -158,7 +158,7 @@ fn purge_removes_prior_history_after_hold() {
     ] {
         check_ignored("a leader that does not wait", &mut world.cluster, op);
     }
-    assert_eq!(world.kept(), (4, 1));
+    assert_eq!(world.version_counts(), (4, 1));
     world.cluster.tick_by(1);
     let records = vec![HistoryRecord::Version(3), HistoryRecord::Version(4)];
     check_ignored(
@@ -167,8 +167,8 @@ fn purge_removes_prior_history_after_hold() {
         SystemOp::Prune { inode: inode("a"), records },
     );
     check_ignored("it has a name", &mut world.cluster, SystemOp::Purge { inode: inode("a") });
-    world.settle();
-    assert_eq!(world.kept(), (2, 0));
+    world.run_due_purges();
+    assert_eq!(world.version_counts(), (2, 0));
     assert_eq!([Table::Rows, Table::Pages].map(|it| world.rows(it)), [2, 2]);
     assert_eq!(pending_requests(&world.cluster.tables).unwrap(), []);
 }
@@ -188,8 +188,8 @@ fn purge_removes_only_selected_parts() {
         world.act(|draft, cluster| draft.commit(cluster, inode("b"), &[5]));
         world.act(|draft, cluster| draft.remove(cluster, key(docs, "b"), false));
         world.request(target, parts);
-        world.pass(HOLD_MS);
-        assert_eq!(world.kept(), kept, "{parts:?}");
+        world.advance_time(HOLD_MS);
+        assert_eq!(world.version_counts(), kept, "{parts:?}");
     }
 }
 
@@ -205,7 +205,7 @@ fn purge_covers_deleted_directories_and_uploads() {
     world.request(directory_target(home), ALL);
     world.act(|draft, _| draft.stage(home, upload("running"), &chunks(9), 1));
     world.cluster.apply_order(Decision::Retention { ms: u64::MAX });
-    world.pass(HOLD_MS);
+    world.advance_time(HOLD_MS);
     assert_eq!([Table::Inodes, Table::Staged, Table::Rows].map(|it| world.rows(it)), [2, 1, 1]);
     assert!(world.cluster.staged(&upload("running")).is_some());
 }
@@ -248,8 +248,8 @@ fn owner_identity_requests_and_session_cancels() {
         Err(Rejection::Invalid(Rule::PendingPurges))
     );
     world.act(|draft, _| draft.push(Op::CancelPurge { target }));
-    world.pass(HOLD_MS);
-    assert_eq!(world.kept(), (3, 1));
+    world.advance_time(HOLD_MS);
+    assert_eq!(world.version_counts(), (3, 1));
 }
 
 #[test]
@@ -261,8 +261,8 @@ fn suspension_stops_purges_and_rules() {
         .cluster
         .apply_order(Decision::Suspend { principal: world.alice.principal, suspended: true });
     (0..40).for_each(|_| world.cluster.tick_by(DAY_MS));
-    world.settle();
-    assert_eq!(world.kept(), (3, 1));
+    world.run_due_purges();
+    assert_eq!(world.version_counts(), (3, 1));
     assert_eq!(pending_requests(&world.cluster.tables).unwrap(), []);
 }
 
@@ -271,10 +271,10 @@ fn administrators_can_extend_pending_hold() {
     let mut world = World::with_history();
     world.request(directory_target(world.home), ALL);
     world.cluster.apply_order(Decision::PurgeHold { ms: 3 * DAY_MS });
-    world.pass(3 * DAY_MS - 1);
-    assert_eq!(world.kept(), (3, 1));
-    world.pass(1);
-    assert_eq!(world.kept(), (1, 0));
+    world.advance_time(3 * DAY_MS - 1);
+    assert_eq!(world.version_counts(), (3, 1));
+    world.advance_time(1);
+    assert_eq!(world.version_counts(), (1, 0));
 }
 
 /// Proves S73, S74 of docs/semantics.md.
@@ -285,13 +285,13 @@ fn moving_files_cannot_shorten_retention() {
     world.act(|draft, cluster| draft.create_directory(cluster, key(home, "tmp"), tmp));
     world.set_rule(home, "all:forever");
     world.set_rule(tmp, "none");
-    world.pass(2 * RETENTION_MS);
+    world.advance_time(2 * RETENTION_MS);
     world.request(world.name("tmp"), ALL);
     world.act(|draft, cluster| draft.rename(cluster, key(home, "docs"), key(tmp, "docs")));
-    world.pass(RETENTION_MS);
-    assert_eq!(world.kept(), (3, 1));
-    world.pass(1);
-    assert_eq!(world.kept(), (1, 0));
+    world.advance_time(RETENTION_MS);
+    assert_eq!(world.version_counts(), (3, 1));
+    world.advance_time(1);
+    assert_eq!(world.version_counts(), (1, 0));
 }
 
 /// Proves S74 of docs/semantics.md.
@@ -304,29 +304,29 @@ fn rule_survives_ancestor_deletion() {
     world.act(|draft, cluster| draft.rename(cluster, key(home, "docs"), key(top, "docs")));
     world.set_rule(inode("docs"), "all:1y");
     world.act(|draft, cluster| draft.remove(cluster, key(home, "top"), false));
-    world.pass(2 * RETENTION_MS);
-    assert_eq!((world.kept(), world.versions("c")), ((3, 1), 0));
+    world.advance_time(2 * RETENTION_MS);
+    assert_eq!((world.version_counts(), world.versions("c")), ((3, 1), 0));
     assert_eq!(query::next_purge(&world.cluster.tables).unwrap(), None, "nothing is overdue");
     let mut restored = World { cluster: world.cluster.clone(), alice: world.alice.clone(), home };
     restored.act(|draft, cluster| draft.undelete(cluster, key(home, "top"), top, Kind::Directory));
-    restored.settle();
-    world.pass(365 * DAY_MS);
+    restored.run_due_purges();
+    world.advance_time(365 * DAY_MS);
     assert_eq!(world.rows(Table::Inodes), 1);
 }
 
 #[test]
 fn rules_pause_for_hold_and_clock_jump() {
     let mut world = World::with_history();
-    world.pass(2 * RETENTION_MS);
-    assert_eq!(world.kept(), (3, 0), "without a rule, versions stay");
+    world.advance_time(2 * RETENTION_MS);
+    assert_eq!(world.version_counts(), (3, 0), "without a rule, versions stay");
     world.set_rule(world.home, "none");
-    world.pass(HOLD_MS - 1);
-    assert_eq!(world.kept(), (3, 0));
+    world.advance_time(HOLD_MS - 1);
+    assert_eq!(world.version_counts(), (3, 0));
     world.cluster.tick_by(5 * DAY_MS);
-    world.pass(5 * DAY_MS - 1);
-    assert_eq!(world.kept(), (3, 0));
-    world.pass(1);
-    assert_eq!(world.kept(), (1, 0));
+    world.advance_time(5 * DAY_MS - 1);
+    assert_eq!(world.version_counts(), (3, 0));
+    world.advance_time(1);
+    assert_eq!(world.version_counts(), (1, 0));
 }
 
 #[test]
@@ -334,20 +334,20 @@ fn default_rule_applies_without_directory_rule() {
     let mut world = World::with_history();
     let rule = |text: &str| Decision::DefaultRule { rule: text.parse().ok() };
     world.cluster.apply_order(rule("all:1y"));
-    world.pass(2 * RETENTION_MS);
-    assert_eq!(world.kept(), (3, 1));
+    world.advance_time(2 * RETENTION_MS);
+    assert_eq!(world.version_counts(), (3, 1));
     world.cluster.apply_order(rule("unset"));
-    world.pass(HOLD_MS - 1);
-    assert_eq!(world.kept(), (3, 1));
-    world.pass(1);
-    assert_eq!(world.kept(), (3, 0));
+    world.advance_time(HOLD_MS - 1);
+    assert_eq!(world.version_counts(), (3, 1));
+    world.advance_time(1);
+    assert_eq!(world.version_counts(), (3, 0));
     world.set_rule(inode("docs"), "all:forever");
     world.cluster.apply_order(rule("none"));
-    world.pass(HOLD_MS);
-    assert_eq!(world.kept(), (3, 0));
+    world.advance_time(HOLD_MS);
+    assert_eq!(world.version_counts(), (3, 0));
     world.by_identity(Op::SetRetention { directory: inode("docs"), rule: None }).unwrap();
-    world.pass(HOLD_MS);
-    assert_eq!(world.kept(), (1, 0));
+    world.advance_time(HOLD_MS);
+    assert_eq!(world.version_counts(), (1, 0));
 }
 
 #[test]
@@ -365,7 +365,7 @@ fn long_history_prune_frees_predicted_size() {
     };
     let (history, used) = measure(&world);
     world.request(directory_target(world.home), ALL);
-    world.pass(HOLD_MS);
+    world.advance_time(HOLD_MS);
     assert_eq!(measure(&world), (0, used - history));
     assert_eq!([Table::Rows, Table::Pages, Table::Former].map(|it| world.rows(it)), [1, 1, 0]);
 }

@@ -208,8 +208,8 @@ fn partial_version_commits_only_once() {
     draft.stage(alice.home, part, &first, 100);
     alice.act(&mut cluster, &draft);
     // The staged version is not visible as a file.
-    let seen = query::content(&cluster.tables, alice.principal, &inode("a"), 0, 0, 9);
-    assert!(matches!(seen, Err(QueryError::NotFound)), "{seen:?}");
+    let result = query::content(&cluster.tables, alice.principal, &inode("a"), 0, 0, 9);
+    assert!(matches!(result, Err(QueryError::NotFound)), "{result:?}");
     check(&cluster);
     // Stage more slots, then create a file with the staged version as its first.
     let all: BTreeMap<_, _> = (0..150).map(|slot| (slot, chunk(slot))).collect();
@@ -281,7 +281,7 @@ fn feed_returns_rows_of_node_partitions() {
     // One replica per partition, round-robin over three nodes.
     let table = (0..4096).map(|partition| partition % 3).collect();
     let layout = Layout::new(2, 12, 1, nodes.clone(), table).unwrap();
-    let mut everything = Vec::new();
+    let mut all_rows = Vec::new();
     for node in nodes {
         let mut expected = Vec::new();
         for number in &all {
@@ -306,15 +306,15 @@ fn feed_returns_rows_of_node_partitions() {
             }
             assert_eq!((found, after), (expected.clone(), 50), "{limit} at a time");
         }
-        let nothing =
+        let at_end =
             query::feed(&cluster.tables, std::slice::from_ref(&layout), node, 50, 9).unwrap();
-        assert_eq!(nothing, (Vec::new(), 50, false));
+        assert_eq!(at_end, (Vec::new(), 50, false));
         let beyond =
             query::feed(&cluster.tables, std::slice::from_ref(&layout), node, u64::MAX, 9).unwrap();
         assert_eq!(beyond, (Vec::new(), u64::MAX, false));
-        everything.extend(expected);
+        all_rows.extend(expected);
     }
-    assert_eq!(everything.len(), 50, "every row is one node's");
+    assert_eq!(all_rows.len(), 50, "every row is one node's");
 }
 
 struct SlotParts {
@@ -372,14 +372,14 @@ fn login_returns_keyring_and_record() {
 #[test]
 fn failed_registration_rejects_its_session() {
     let (mut cluster, _) = setup();
-    let mut twin = User::unregistered("alice");
-    twin.principal = coffer_model::id::PrincipalId::from_bytes([5; 16]);
-    twin.identity = Key::of("twin");
+    let mut duplicate_user = User::unregistered("alice");
+    duplicate_user.principal = coffer_model::id::PrincipalId::from_bytes([5; 16]);
+    duplicate_user.identity = Key::of("twin");
     let mut draft = Draft::new();
-    let registration = twin.registration(&mut draft);
+    let registration = duplicate_user.registration(&mut draft);
     draft.push(registration);
-    draft.push(twin.login(&cluster, 0));
-    let Reply::Bundle { outcomes, .. } = cluster.submit(&twin.by_identity(&cluster, &draft)) else {
+    draft.push(duplicate_user.login(&cluster, 0));
+    let Reply::Bundle { outcomes, .. } = cluster.submit(&duplicate_user.by_identity(&cluster, &draft)) else {
         panic!()
     };
     assert_eq!(outcomes, [Err(Rejection::NameTaken), Err(Rejection::NotFound)]);
@@ -435,7 +435,7 @@ fn chain(cluster: &Cluster, from: InodeId, label: &str, length: usize) -> (Draft
 #[test]
 fn rename_can_push_subtree_past_depth_limit() {
     let (mut cluster, mut alice) = setup();
-    let (draft, low) = chain(&cluster, alice.home, "left", 200);
+    let (draft, left_bottom) = chain(&cluster, alice.home, "left", 200);
     alice.act(&mut cluster, &draft);
     let mut draft = Draft::new();
     let right = key(alice.home, "right");
@@ -444,20 +444,20 @@ fn rename_can_push_subtree_past_depth_limit() {
     let (draft, bottom) = chain(&cluster, inode("right"), "right", 100);
     alice.act(&mut cluster, &draft);
     let mut draft = Draft::new();
-    draft.rename(&cluster, right, key(low, "right"));
+    draft.rename(&cluster, right, key(left_bottom, "right"));
     assert_eq!(applied(&cluster.submit(&alice.sign(&cluster, &draft))), 1);
     check(&cluster);
     const { assert!(200 + 1 + 100 > PATH_DEPTH_MAX) };
-    let want = Want::default();
-    let seen = query::list(&cluster.tables, alice.principal, &bottom, None, 1, &want, false);
-    assert!(matches!(seen, Err(QueryError::NotFound)), "{seen:?}");
+    let fields = Want::default();
+    let result = query::list(&cluster.tables, alice.principal, &bottom, None, 1, &fields, false);
+    assert!(matches!(result, Err(QueryError::NotFound)), "{result:?}");
     let mut draft = Draft::new();
     draft.set_attrs(&cluster, bottom, "deep");
     assert_eq!(outcome(&mut cluster, &mut alice, &draft), Err(Rejection::TooDeep));
     // Moving the subtree back up makes it accessible again.
     let mut draft = Draft::new();
-    draft.rename(&cluster, key(low, "right"), right);
+    draft.rename(&cluster, key(left_bottom, "right"), right);
     alice.act(&mut cluster, &draft);
-    let seen = query::list(&cluster.tables, alice.principal, &bottom, None, 1, &want, false);
-    assert!(seen.is_ok());
+    let result = query::list(&cluster.tables, alice.principal, &bottom, None, 1, &fields, false);
+    assert!(result.is_ok());
 }

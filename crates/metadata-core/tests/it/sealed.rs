@@ -13,17 +13,17 @@ fn sealed(cluster: &Cluster, session: &CertificateHash) -> Option<SealedSession>
     query::sealed_session(&cluster.tables, session).unwrap()
 }
 
-/// Asserts that the draft's last op, signed by the user's session, is rejected with `why`.
+/// Asserts that the draft's last op, signed by the user's session, is rejected with `expected`.
 fn check_rejected(
-    what: &str,
+    case_name: &str,
     cluster: &mut Cluster,
     user: &mut User,
     draft: &Draft,
-    why: Rejection,
+    expected: Rejection,
 ) {
     let reply = cluster.submit(&user.sign(cluster, draft));
-    let Reply::Bundle { outcomes, .. } = reply else { panic!("{what}: {reply:?}") };
-    assert_eq!(outcomes.last(), Some(&Err(why)), "{what}");
+    let Reply::Bundle { outcomes, .. } = reply else { panic!("{case_name}: {reply:?}") };
+    assert_eq!(outcomes.last(), Some(&Err(expected)), "{case_name}");
     Checker::new(cluster.id).check(&cluster.tables);
 }
 
@@ -89,23 +89,23 @@ fn invalid_session_key_writes_are_rejected() {
     draft.seal_session(first, None, "keys");
     check_rejected("somebody else", &mut cluster, &mut bob, &draft, rule());
     check_rejected("another session of the same user", &mut cluster, &mut alice, &draft, rule());
-    let own = alice.certificate;
+    let own_session = alice.certificate;
     let mut draft = Draft::new();
-    draft.seal_session(own, None, vec![1; 4097]);
+    draft.seal_session(own_session, None, vec![1; 4097]);
     check_rejected("too long", &mut cluster, &mut alice, &draft, rule());
     let mut draft = Draft::new();
-    draft.seal_session(own, None, "keys");
+    draft.seal_session(own_session, None, "keys");
     draft.payloads.blobs.clear();
     check_rejected("no payload", &mut cluster, &mut alice, &draft, Rejection::Payload);
     let mut draft = Draft::new();
-    draft.seal_session(own, Some(leaf_of(&cluster, own)), "keys");
-    let conflict = Rejection::Conflict { object: Object::SealedSession(own), current: None };
+    draft.seal_session(own_session, Some(leaf_of(&cluster, own_session)), "keys");
+    let conflict = Rejection::Conflict { object: Object::SealedSession(own_session), current: None };
     check_rejected("nothing stands there", &mut cluster, &mut alice, &draft, conflict);
     let mut draft = Draft::new();
-    draft.close_session(&cluster, own);
-    draft.seal_session(own, None, "keys");
+    draft.close_session(&cluster, own_session);
+    draft.seal_session(own_session, None, "keys");
     check_rejected("closed just before", &mut cluster, &mut alice, &draft, rule());
-    assert_eq!(sealed(&cluster, &own), None);
+    assert_eq!(sealed(&cluster, &own_session), None);
 }
 
 fn leaf_of(cluster: &Cluster, session: CertificateHash) -> LeafHash {
@@ -120,8 +120,8 @@ fn storing_session_keys_requires_version_2() {
     let mut draft = Draft::new();
     draft.seal_session(alice.certificate, None, "keys");
     assert!(matches!(draft.ops[0], Op::SealSession { .. }));
-    let later = Rejection::Invalid(Rule::LaterVersion);
-    check_rejected("version 1", &mut cluster, &mut alice, &draft, later);
+    let rejection = Rejection::Invalid(Rule::LaterVersion);
+    check_rejected("version 1", &mut cluster, &mut alice, &draft, rejection);
     cluster.system(coffer_model::log::SystemOp::CoreVersion { version: 2 });
     alice.act(&mut cluster, &draft);
 }

@@ -171,12 +171,12 @@ impl World {
         &mut self,
         person: usize,
         draft: &Draft,
-        places: &[InodeId],
+        inodes: &[InodeId],
     ) -> Result<(), Rejection> {
         let mut cited: Vec<LeafHash> =
             self.vault(self.team.2).iter().map(|state| state.record).collect();
-        for place in places {
-            cited.extend(self.vaults(*place).iter().map(|(_, state)| state.record));
+        for inode_id in inodes {
+            cited.extend(self.vaults(*inode_id).iter().map(|(_, state)| state.record));
         }
         cited.sort_unstable();
         cited.dedup();
@@ -230,14 +230,14 @@ impl World {
         attrs.leaf.generation = self.generation(inode);
     }
 
-    /// Builds the entry for an item under the name `to`. If `renewed`, rotates its key and also returns the previous
+    /// Builds the entry for an item under the name `to`. If `rotate_key`, rotates its key and also returns the previous
     /// one.
     fn renamed(
         &self,
         draft: &mut Draft,
         to: EntryKey,
         old: &EntryLeaf,
-        renewed: bool,
+        rotate_key: bool,
     ) -> (Change<EntryKey, EntryLeaf>, Option<FormerKey>) {
         let expected = self.cluster.entry(&to).map(|row| row.hash);
         let mut entry = draft.entry(to, expected, old.inode, old.kind);
@@ -247,16 +247,16 @@ impl World {
             return (entry, None);
         }
         let generation = old.key_generation();
-        entry.leaf.wrap = Self::wrap(generation + u32::from(renewed));
-        (entry, renewed.then(|| FormerKey { generation, sealed: vec![8; 48] }))
+        entry.leaf.wrap = Self::wrap(generation + u32::from(rotate_key));
+        (entry, rotate_key.then(|| FormerKey { generation, sealed: vec![8; 48] }))
     }
 
-    fn moved(&self, draft: &mut Draft, from: EntryKey, to: EntryKey, renewed: bool) {
+    fn moved(&self, draft: &mut Draft, from: EntryKey, to: EntryKey, rotate_key: bool) {
         let row = self.cluster.entry(&from).unwrap();
         let leaf = EntryLeaf { state: EntryState::Moved { to }, ..row.leaf.clone() };
-        let (to, previous) = self.renamed(draft, to, &row.leaf, renewed);
+        let (to, previous) = self.renamed(draft, to, &row.leaf, rotate_key);
         let from = Change { key: from, expected: Some(row.hash), leaf };
-        draft.push(if renewed {
+        draft.push(if rotate_key {
             Op::Move { from: Some(from), to, previous }
         } else {
             Op::Rename { from, to }
@@ -285,9 +285,9 @@ impl World {
             .extend(others.iter().map(|(person, role, until)| self.member(*person, *role, *until)));
         members.sort_by_key(|member| member.principal);
         let (previous, vaults) = (self.vault(inode), self.vaults(inode));
-        let mut above = vaults.iter().filter(|(vault, _)| *vault != inode);
-        let above = above.next().filter(|_| !restricted);
-        let is_registered = self.cluster.vault(inode);
+        let mut parent_vault = vaults.iter().filter(|(vault, _)| *vault != inode);
+        let parent_vault = parent_vault.next().filter(|_| !restricted);
+        let home_row = self.cluster.vault(inode);
         let generation = self.generation(inode);
         let leaf = AccessLeaf {
             home: self.home(),
@@ -297,7 +297,7 @@ impl World {
             public_key: [5; 32],
             members: draft.blob(encode(&members)),
             keys: draft.blob(encode(&self.keys_for(&members))),
-            parent: above.map(|(vault, state)| ParentKey {
+            parent: parent_vault.map(|(vault, state)| ParentKey {
                 vault: *vault,
                 epoch: state.epoch,
                 sealed: vec![6; 80],
@@ -309,7 +309,7 @@ impl World {
             padding: true,
         };
         let expected =
-            previous.map(|state| state.record).or_else(|| is_registered.map(|row| row.hash));
+            previous.map(|state| state.record).or_else(|| home_row.map(|row| row.hash));
         let entry = (!self.state(inode).vault).then(|| {
             let key = self.state(inode).parent.unwrap();
             let row = self.cluster.entry(&key).unwrap();
@@ -332,14 +332,14 @@ impl World {
 
     /// Rotates stale keys as a client does before a write: vault root keys from the top down, then the keys on the
     /// path.
-    fn refresh(&mut self, person: usize, place: InodeId) {
-        let vaults = self.vaults(place);
+    fn refresh(&mut self, person: usize, inode_id: InodeId) {
+        let vaults = self.vaults(inode_id);
         for (at, (vault, _)) in vaults.iter().enumerate().rev() {
             let above = vaults.get(at + 1).map(|(above, _)| *above);
             self.rekey(person, *vault, above);
         }
         let root = vaults.first().map_or(self.home(), |(vault, _)| *vault);
-        let (mut at, mut names) = (place, Vec::new());
+        let (mut at, mut names) = (inode_id, Vec::new());
         while at != root {
             let name = self.state(at).parent.unwrap();
             names.push(name);
@@ -398,15 +398,15 @@ impl World {
     fn submit_with_rotation(
         &mut self,
         person: usize,
-        places: &[InodeId],
+        inodes: &[InodeId],
         draft: impl Fn(&Self) -> Draft,
     ) -> Result<(), Rejection> {
         for _ in 0..4 {
             let drafted = draft(self);
-            match self.submit(person, &drafted, places) {
+            match self.submit(person, &drafted, inodes) {
                 Err(Rejection::KeysStale) => {
-                    for place in places {
-                        self.refresh(person, *place);
+                    for inode_id in inodes {
+                        self.refresh(person, *inode_id);
                     }
                 }
                 outcome => return outcome,

@@ -16,15 +16,15 @@ use coffer_model::op::{Base, Op};
 use crate::kit::{Cluster, Draft, User, chunk, inode, key, manifest_of, write};
 
 /// Tables whose read number `fails_at` fails, or returns corrupt bytes if `garbage` is set.
-struct Failing<'a> {
-    below: &'a MemoryTables,
+struct FailingTables<'a> {
+    inner: &'a MemoryTables,
     reads: Cell<usize>,
     fails_at: usize,
     garbage: bool,
     failed_in: Cell<Option<Table>>,
 }
 
-impl Failing<'_> {
+impl FailingTables<'_> {
     fn fails(&self, table: Table) -> bool {
         self.reads.set(self.reads.get() + 1);
         let fails = self.reads.get() == self.fails_at;
@@ -35,9 +35,9 @@ impl Failing<'_> {
     }
 }
 
-impl Tables for Failing<'_> {
+impl Tables for FailingTables<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, TableError> {
-        let value = self.below.get(table, key)?;
+        let value = self.inner.get(table, key)?;
         match (self.fails(table), self.garbage) {
             (false, _) => Ok(value),
             (true, false) => Err(TableError("read failed".to_owned())),
@@ -49,7 +49,7 @@ impl Tables for Failing<'_> {
         if self.fails(table) && !self.garbage {
             return Err(TableError("scan failed".to_owned()));
         }
-        self.below.scan(table, from, to, limit)
+        self.inner.scan(table, from, to, limit)
     }
 }
 
@@ -96,7 +96,7 @@ fn fixture() -> (Cluster, Command) {
     (cluster, Command::Submission(encode(&submission)))
 }
 
-fn run(cluster: &Cluster, command: &Command, failing: &Failing<'_>) -> Result<Outcome, CoreError> {
+fn run(cluster: &Cluster, command: &Command, failing: &FailingTables<'_>) -> Result<Outcome, CoreError> {
     let command = decode("command", &encode(command)).unwrap();
     let mut overlay = Overlay::new(failing);
     let reply = apply(&mut overlay, &Prepared::new(&cluster.id, command))?;
@@ -108,8 +108,8 @@ type Outcome = (coffer_metadata_core::Reply, coffer_metadata_core::tables::Chang
 #[test]
 fn failed_read_aborts_apply() {
     let (cluster, command) = fixture();
-    let tables = |fails_at, garbage| Failing {
-        below: &cluster.tables,
+    let tables = |fails_at, garbage| FailingTables {
+        inner: &cluster.tables,
         reads: Cell::new(0),
         fails_at,
         garbage,
@@ -154,8 +154,8 @@ fn failed_read_aborts_purge() {
         let op = coffer_model::log::SystemOp::Purge { inode: inode(name) };
         let command = Command::System(op);
         for garbage in [false, true] {
-            let tables = |fails_at| Failing {
-                below: &cluster.tables,
+            let tables = |fails_at| FailingTables {
+                inner: &cluster.tables,
                 reads: Cell::new(0),
                 fails_at,
                 garbage,
@@ -182,8 +182,8 @@ const OPAQUE: [Table; 3] = [Table::VaultHashes, Table::Principals, Table::Repeat
 #[test]
 fn corrupt_value_aborts_apply() {
     let (cluster, command) = fixture();
-    let tables = |fails_at| Failing {
-        below: &cluster.tables,
+    let tables = |fails_at| FailingTables {
+        inner: &cluster.tables,
         reads: Cell::new(0),
         fails_at,
         garbage: true,
@@ -209,9 +209,9 @@ fn corrupt_value_aborts_apply() {
 fn failed_read_aborts_query() {
     let (cluster, _) = fixture();
     let alice = User::unregistered("alice");
-    let want = query::Want { attrs: true, head: true, from_slot: 0, to_slot: 200 };
+    let fields = query::Want { attrs: true, head: true, from_slot: 0, to_slot: 200 };
     let tags = [key(alice.home, "docs").tag, key(inode("docs"), "a").tag];
-    type Query<'a> = Box<dyn Fn(&Failing<'_>) -> Result<String, String> + 'a>;
+    type Query<'a> = Box<dyn Fn(&FailingTables<'_>) -> Result<String, String> + 'a>;
     fn debug_result<V: std::fmt::Debug, E: std::fmt::Debug>(
         result: Result<V, E>,
     ) -> Result<String, String> {
@@ -220,8 +220,8 @@ fn failed_read_aborts_query() {
     let caller = alice.principal;
     let certificate = User::join(&mut Cluster::new(), "alice").certificate;
     let queries: Vec<Query<'_>> = vec![
-        Box::new(|t| debug_result(query::walk(t, caller, &alice.home, &tags, &want))),
-        Box::new(|t| debug_result(query::list(t, caller, &inode("docs"), None, 1, &want, true))),
+        Box::new(|t| debug_result(query::walk(t, caller, &alice.home, &tags, &fields))),
+        Box::new(|t| debug_result(query::list(t, caller, &inode("docs"), None, 1, &fields, true))),
         Box::new(|t| debug_result(query::content(t, caller, &inode("a"), 1, 0, 9))),
         Box::new(|t| debug_result(query::versions(t, caller, &inode("a"), None, 9))),
         Box::new(|t| debug_result(query::login_user(t, &alice.name))),
@@ -234,8 +234,8 @@ fn failed_read_aborts_query() {
         Box::new(|t| debug_result(query::op_proof(t, cluster.head(inode("a")).unwrap().at))),
     ];
     for (number, run_query) in queries.iter().enumerate() {
-        let tables = |fails_at| Failing {
-            below: &cluster.tables,
+        let tables = |fails_at| FailingTables {
+            inner: &cluster.tables,
             reads: Cell::new(0),
             fails_at,
             garbage: false,

@@ -14,10 +14,10 @@ use coffer_model::time::LogTime;
 use crate::invariants::Checker;
 use crate::kit::{Cluster, ClusterOptions, Key, START_MS};
 
-pub(crate) fn check_ignored(what: &str, cluster: &mut Cluster, op: SystemOp) {
+pub(crate) fn check_ignored(case_name: &str, cluster: &mut Cluster, op: SystemOp) {
     let before = cluster.tables.clone();
     assert_eq!(cluster.apply(&Command::System(op)), Reply::System);
-    assert_eq!(cluster.tables, before, "{what}: changed something");
+    assert_eq!(cluster.tables, before, "{case_name}: changed something");
 }
 
 pub(crate) fn check_logged(cluster: &mut Cluster, op: SystemOp) {
@@ -59,8 +59,8 @@ fn genesis_requires_administrator_signatures() {
     let admin: &dyn Signer = &base.admin;
     let mut tampered = layout.clone();
     tampered[10] ^= 1;
-    let mut long = descriptor.clone();
-    long.push(0);
+    let mut with_trailing_byte = descriptor.clone();
+    with_trailing_byte.push(0);
     let rows: Vec<(&str, Vec<u8>, Vec<u8>)> = vec![
         ("nothing", Vec::new(), Vec::new()),
         ("no signature", with(&|_| {}, &[]), layout.clone()),
@@ -68,7 +68,7 @@ fn genesis_requires_administrator_signatures() {
         ("too few signatures", with(&|d| d.quorum = 2, &[admin]), layout.clone()),
         ("one signature twice", with(&|d| d.quorum = 2, &[admin, admin]), layout.clone()),
         ("another suite", with(&|d| d.suite = 2, &[admin]), layout.clone()),
-        ("trailing bytes", long, layout.clone()),
+        ("trailing bytes", with_trailing_byte, layout.clone()),
         ("no layout", descriptor.clone(), Vec::new()),
         ("a layout that was tampered with", descriptor.clone(), tampered),
         ("a layout by somebody else", descriptor.clone(), planned.sign(&base.id, &mallory)),
@@ -76,9 +76,9 @@ fn genesis_requires_administrator_signatures() {
             planned.sign(&ClusterId::from_bytes([1; 32]), &base.admin)
         }),
     ];
-    for (what, descriptor, layout) in rows {
+    for (case_name, descriptor, layout) in rows {
         let mut cluster = base.clone();
-        check_ignored(what, &mut cluster, SystemOp::Genesis { descriptor, layout });
+        check_ignored(case_name, &mut cluster, SystemOp::Genesis { descriptor, layout });
         assert_eq!(cluster.tables, MemoryTables::default());
     }
 }
@@ -154,26 +154,26 @@ fn log_time_is_lower_median_of_majority() {
         (5, &[1, 1, 7, 900, 900], 7),
         (4, &[3, 4, 5], 4),
     ];
-    for (members, ahead, expected) in rows {
+    for (members, offsets_ms, expected) in rows {
         let mut cluster =
             Cluster::with(&ClusterOptions { members: *members, ..ClusterOptions::standard() });
-        let readings = ahead
+        let readings = offsets_ms
             .iter()
             .enumerate()
-            .map(|(member, ahead)| cluster.reading(member, START_MS + ahead))
+            .map(|(member, offsets_ms)| cluster.reading(member, START_MS + offsets_ms))
             .collect();
         check_logged(&mut cluster, SystemOp::Tick { readings });
-        assert_eq!(cluster.time().unix_ms(), START_MS + expected, "{members} members: {ahead:?}");
+        assert_eq!(cluster.time().unix_ms(), START_MS + expected, "{members} members: {offsets_ms:?}");
     }
 }
 
 #[test]
 fn invalid_tick_is_ignored() {
     let base = Cluster::with(&ClusterOptions { members: 5, ..ClusterOptions::standard() });
-    let later = START_MS + 1000;
-    let good: Vec<ClockReading> = (0..5).map(|member| base.reading(member, later)).collect();
+    let later_ms = START_MS + 1000;
+    let valid: Vec<ClockReading> = (0..5).map(|member| base.reading(member, later_ms)).collect();
     let pick = |members: &[usize]| -> Vec<ClockReading> {
-        members.iter().map(|member| good[*member].clone()).collect()
+        members.iter().map(|member| valid[*member].clone()).collect()
     };
     let with = |change: &dyn Fn(&mut Vec<ClockReading>)| {
         let mut readings = pick(&[0, 1, 2]);
@@ -200,7 +200,7 @@ fn invalid_tick_is_ignored() {
         (
             "a foreign key",
             with(&|r| {
-                r[2] = sign(&foreign_key, Domain::ClockReading, &base.id, *member, later);
+                r[2] = sign(&foreign_key, Domain::ClockReading, &base.id, *member, later_ms);
             }),
         ),
         (
@@ -211,7 +211,7 @@ fn invalid_tick_is_ignored() {
                     Domain::ClockReading,
                     &base.id,
                     MemberId::from_u64(9),
-                    later,
+                    later_ms,
                 );
             }),
         ),
@@ -223,14 +223,14 @@ fn invalid_tick_is_ignored() {
                     Domain::ClockReading,
                     &ClusterId::from_bytes([1; 32]),
                     *member,
-                    later,
+                    later_ms,
                 );
             }),
         ),
         (
             "for another purpose",
             with(&|r| {
-                r[2] = sign(key, Domain::Process, &base.id, *member, later);
+                r[2] = sign(key, Domain::Process, &base.id, *member, later_ms);
             }),
         ),
         ("another time than was signed", with(&|r| r[2].time = r[2].time.plus_ms(1))),
@@ -238,14 +238,14 @@ fn invalid_tick_is_ignored() {
         ("back in time", before),
         ("back in time by the median", {
             let mut readings: Vec<_> = (0..5).map(|member| base.reading(member, 1)).collect();
-            readings[3] = base.reading(3, later);
-            readings[4] = base.reading(4, later);
+            readings[3] = base.reading(3, later_ms);
+            readings[4] = base.reading(4, later_ms);
             readings
         }),
     ];
-    for (what, readings) in rows {
+    for (case_name, readings) in rows {
         let mut cluster = base.clone();
-        check_ignored(what, &mut cluster, SystemOp::Tick { readings });
+        check_ignored(case_name, &mut cluster, SystemOp::Tick { readings });
         assert_eq!(cluster.time().unix_ms(), START_MS);
     }
     let mut cluster = base.clone();
@@ -305,13 +305,13 @@ fn invalid_next_descriptor_is_ignored() {
     let sign = |cluster: &ClusterId, change: &dyn Fn(&mut Descriptor), by: &Key| {
         encode(&SignedDescriptor::next(cluster, &base.next_descriptor(change), &[by]))
     };
-    let good = sign(&base.id, &|_| {}, &base.admin);
-    let mut long = good.clone();
-    long.push(0);
+    let valid = sign(&base.id, &|_| {}, &base.admin);
+    let mut with_trailing_byte = valid.clone();
+    with_trailing_byte.push(0);
     let other = ClusterId::from_bytes([1; 32]);
     let rows: Vec<(&str, Vec<u8>)> = vec![
         ("nothing", Vec::new()),
-        ("trailing bytes", long),
+        ("trailing bytes", with_trailing_byte),
         ("by somebody else", sign(&base.id, &|_| {}, &mallory)),
         ("for another cluster", sign(&other, &|_| {}, &base.admin)),
         ("the number after the next", sign(&base.id, &|next| next.number = 2, &base.admin)),
@@ -322,10 +322,10 @@ fn invalid_next_descriptor_is_ignored() {
             sign(&base.id, &|next| next.nodes[0].key = mallory.public_key(), &base.admin)
         }),
     ];
-    for (what, descriptor) in rows {
-        check_ignored(what, &mut base.clone(), SystemOp::NextDescriptor { descriptor });
+    for (case_name, descriptor) in rows {
+        check_ignored(case_name, &mut base.clone(), SystemOp::NextDescriptor { descriptor });
     }
-    let op = SystemOp::NextDescriptor { descriptor: good };
+    let op = SystemOp::NextDescriptor { descriptor: valid };
     check_ignored("version 1", &mut base.clone().at_version_1(), op.clone());
     let mut cluster = base.clone();
     check_logged(&mut cluster, op.clone());
@@ -343,10 +343,10 @@ fn current_descriptor_governs_membership() {
         next.open_registration = false;
     });
     check_ignored("a node that went", &mut cluster, report);
-    let later = START_MS + 1;
-    let all = (0..3).map(|member| cluster.reading(member, later)).collect();
+    let later_ms = START_MS + 1;
+    let all = (0..3).map(|member| cluster.reading(member, later_ms)).collect();
     check_ignored("members that went", &mut cluster, SystemOp::Tick { readings: all });
-    let one = vec![cluster.reading(0, later)];
+    let one = vec![cluster.reading(0, later_ms)];
     check_logged(&mut cluster, SystemOp::Tick { readings: one });
     let mut late = crate::kit::User::unregistered("late");
     let mut draft = crate::kit::Draft::new();
@@ -388,25 +388,25 @@ fn latest_signed_node_report_wins() {
         SystemOp::NodeReport { report, signature }
     };
     let id = cluster.id;
-    let stranger = NodeId::from_bytes([1; 16]);
-    let mut long = encode(&report(node));
-    long.push(0);
-    let signature = key.sign(Domain::NodeReport, &id, &long);
+    let unknown_node = NodeId::from_bytes([1; 16]);
+    let mut with_trailing_byte = encode(&report(node));
+    with_trailing_byte.push(0);
+    let signature = key.sign(Domain::NodeReport, &id, &with_trailing_byte);
     let rows = [
         ("a foreign key", signed(&report(node), &mallory, Domain::NodeReport, &id)),
         (
             "the key of another node",
             signed(&report(cluster.nodes[1].0), &key, Domain::NodeReport, &id),
         ),
-        ("a stranger", signed(&report(stranger), &mallory, Domain::NodeReport, &id)),
+        ("a stranger", signed(&report(unknown_node), &mallory, Domain::NodeReport, &id)),
         ("another purpose", signed(&report(node), &key, Domain::Receipt, &id)),
         ("another cluster", {
             signed(&report(node), &key, Domain::NodeReport, &ClusterId::from_bytes([1; 32]))
         }),
-        ("trailing bytes", SystemOp::NodeReport { report: long, signature }),
+        ("trailing bytes", SystemOp::NodeReport { report: with_trailing_byte, signature }),
         ("no report", SystemOp::NodeReport { report: Vec::new(), signature }),
     ];
-    for (what, op) in rows {
-        check_ignored(what, &mut cluster, op);
+    for (case_name, op) in rows {
+        check_ignored(case_name, &mut cluster, op);
     }
 }

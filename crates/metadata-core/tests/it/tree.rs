@@ -316,8 +316,8 @@ impl TreeModel {
             Op::Undelete { entry } => {
                 let leaf = &entry.leaf;
                 self.check_parent(case, entry.key.directory, r);
-                let own = self.name(&entry.key).filter(|name| name.leaf.inode == leaf.inode);
-                self.check_entry(case, entry, own.map(|name| name.leaf.name), r);
+                let own_tombstone = self.name(&entry.key).filter(|name| name.leaf.inode == leaf.inode);
+                self.check_entry(case, entry, own_tombstone.map(|name| name.leaf.name), r);
                 self.check_free_name(entry, r);
                 if leaf.adopted_at > case.sequence {
                     r.push(invalid());
@@ -526,12 +526,12 @@ impl TreeModel {
         let previous = self.inodes.get(&inode).and_then(|item| {
             item.versions.iter().find(|version| version.leaf.version == leaf.restored)
         });
-        let same =
+        let restored_version =
             previous.filter(|previous| self.history && previous.leaf.payload == leaf.payload);
-        if same.is_some_and(|previous| previous.leaf.write != leaf.write) {
+        if restored_version.is_some_and(|previous| previous.leaf.write != leaf.write) {
             r.push(invalid());
         }
-        self.check_payload(case, leaf.payload, same.map(|previous| previous.leaf.payload), r);
+        self.check_payload(case, leaf.payload, restored_version.map(|previous| previous.leaf.payload), r);
     }
 
     fn check_slots(
@@ -544,9 +544,9 @@ impl TreeModel {
         r: &mut Reasons,
     ) {
         let ascending = case.changes.windows(2).all(|pair| pair[0].0 < pair[1].0);
-        let inside = case.changes.iter().all(|(slot, _)| *slot < slots);
-        let few = case.changes.len() <= CHANGES_MAX && slots <= SLOTS_MAX;
-        let Some(base) = base.filter(|_| ascending && inside && few) else {
+        let is_in_range = case.changes.iter().all(|(slot, _)| *slot < slots);
+        let is_within_limits = case.changes.len() <= CHANGES_MAX && slots <= SLOTS_MAX;
+        let Some(base) = base.filter(|_| ascending && is_in_range && is_within_limits) else {
             return r.push(Rejection::Manifest);
         };
         let content = base.changed(slots, case.changes);
@@ -560,8 +560,8 @@ impl TreeModel {
         if self.history && fresh(&base, case.changes).iter().any(is_others) {
             r.push(Rejection::Manifest);
         }
-        let late = receipts_until.is_none_or(|until| until < case.time);
-        if late && !fresh(&base, case.changes).is_empty() {
+        let is_expired = receipts_until.is_none_or(|until| until < case.time);
+        if is_expired && !fresh(&base, case.changes).is_empty() {
             r.push(Rejection::ReceiptsExpired);
         }
     }
@@ -638,13 +638,13 @@ impl TreeModel {
             }
             Op::Undelete { entry } => {
                 let inode = entry.leaf.inode;
-                let own = self.name(&entry.key).is_some_and(|name| name.leaf.inode == inode);
+                let is_own_tombstone = self.name(&entry.key).is_some_and(|name| name.leaf.inode == inode);
                 self.put_name(entry);
                 let item = self.inode_mut(inode);
                 item.place = Some(entry.key);
                 item.is_linked = true;
                 self.pending_purges.remove(&inode);
-                if !own && !self.history {
+                if !is_own_tombstone && !self.history {
                     cost += self.charge_name(inode);
                 }
             }
@@ -699,9 +699,9 @@ impl TreeModel {
     }
 
     fn charge(&mut self, home: InodeId, inode: InodeId, delta: Used) {
-        let of_home = self.used.entry(home).or_default();
-        let of_inode = self.charged.entry((inode, home)).or_default();
-        for used in [of_home, of_inode] {
+        let home_usage = self.used.entry(home).or_default();
+        let inode_usage = self.charged.entry((inode, home)).or_default();
+        for used in [home_usage, inode_usage] {
             used.bytes += delta.bytes;
             used.inodes += delta.inodes;
             used.rows += delta.rows;

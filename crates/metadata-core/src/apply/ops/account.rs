@@ -35,7 +35,7 @@ impl<T: Tables> Step<'_, '_, T> {
         if !self.consume_invite(leaf.invite.as_ref())? && !self.context.open_registration {
             return Err(Rejection::InviteRequired.into());
         }
-        self.check_free(&user.key, &leaf.principal)?;
+        self.check_principal_unused(&user.key, &leaf.principal)?;
         if user.expected.is_some() || vault.expected.is_some() || attrs.expected.is_some() {
             return Err(invalid(Rule::UserIsNew));
         }
@@ -79,7 +79,7 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Checks that neither the name nor the ID is taken. Users and groups share one namespace.
-    pub(super) fn check_free(
+    pub(super) fn check_principal_unused(
         &self,
         name: &UserName,
         principal: &PrincipalId,
@@ -101,9 +101,9 @@ impl<T: Tables> Step<'_, '_, T> {
             return Ok(false);
         };
         let expires: Option<LogTime> = load(self.tables, Table::Invites, invite.as_bytes())?;
-        let secret = self.context.blobs.get(invite).map_or(0, |secret| secret.len());
+        let secret_len = self.context.blobs.get(invite).map_or(0, |secret_len| secret_len.len());
         let is_valid = expires.is_some_and(|expires| expires > self.context.time)
-            && (INVITE_SECRET_BYTES_MIN..=INVITE_SECRET_BYTES_MAX).contains(&secret);
+            && (INVITE_SECRET_BYTES_MIN..=INVITE_SECRET_BYTES_MAX).contains(&secret_len);
         if is_valid {
             self.tables.delete(Table::Invites, invite.as_bytes());
         }
@@ -213,9 +213,9 @@ impl<T: Tables> Step<'_, '_, T> {
         let user: Row<UserLeaf> =
             load(self.tables, Table::Users, &name)?.ok_or(Rejection::NotFound)?;
         // An earlier op in the bundle may have closed the session.
-        let own = header.author == Author::Session(sealed.key)
+        let is_own_session = header.author == Author::Session(sealed.key)
             && open_session(self.tables, &sealed.key, self.context.time)?.is_some();
-        if !own || user.leaf.custody != Custody::Gateway {
+        if !is_own_session || user.leaf.custody != Custody::Gateway {
             return Err(invalid(Rule::SealedSession));
         }
         let key = sealed.key.as_hash().as_bytes();

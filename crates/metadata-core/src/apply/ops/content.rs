@@ -15,7 +15,7 @@ use coffer_model::object::{
 use coffer_model::op::{Base, Change, HeadChange, Rejection, Rule};
 use coffer_model::time::LogTime;
 
-use super::{Allowance, ENTRY_BYTES, Step, check_entry, expect, invalid, length};
+use super::{QuotaLimit, ENTRY_BYTES, Step, check_entry, expect, invalid, length};
 use crate::apply::tree::inode_state;
 use crate::apply::{OpError, collect, pending_purge};
 use crate::state::{
@@ -73,8 +73,8 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
         head: Option<&HeadChange>,
     ) -> Result<(), OpError> {
         let (key, leaf) = (&entry.key, &entry.leaf);
-        let place = self.writable_directory(&key.directory, None)?;
-        let home = place.home;
+        let location = self.writable_directory(&key.directory, None)?;
+        let home = location.home;
         check_entry(leaf)?;
         let is_root = leaf.is_vault_root() && self.context.core_version >= CORE_VERSION_ACCESS;
         if leaf.state != EntryState::Live || leaf.adopted_at != 0 || is_root {
@@ -87,7 +87,7 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
         if attrs.key != leaf.inode || head.is_some_and(|head| head.change.key != leaf.inode) {
             return Err(invalid(Rule::OneInode));
         }
-        if let Some(generation) = self.key_at(&place)? {
+        if let Some(generation) = self.writable_key_generation(&location)? {
             // A new inode starts at key generation 1.
             let is_first = attrs.leaf.generation == 1
                 && head.is_none_or(|head| head.change.leaf.generation == 1)
@@ -96,7 +96,7 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
                 return Err(Rejection::KeysStale.into());
             }
         }
-        let existing = self.free_name(entry)?;
+        let existing = self.check_name_unused(entry)?;
         self.claim_inode(&leaf.inode)?;
         self.link(entry, None, existing)?;
         let state = InodeState {
@@ -108,7 +108,7 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
             vault: false,
         };
         self.tables.put(Table::Inodes, leaf.inode.as_bytes(), encode(&state));
-        self.count_children(&key.directory, 1)?;
+        self.adjust_child_count(&key.directory, 1)?;
         self.put_attrs(attrs, None)?;
         if let Some(head) = head {
             self.put_head(head, &home)?;
@@ -122,15 +122,15 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
         attrs: Option<&Change<InodeId, AttrsLeaf>>,
     ) -> Result<(), OpError> {
         let inode = &head.change.key;
-        let place = self.writable(inode)?;
-        let home = place.home;
+        let location = self.writable(inode)?;
+        let home = location.home;
         if let Some(Kind::Directory) = inode_state(self.tables, inode)?.map(|state| state.kind) {
             return Err(Rejection::IsADirectory.into());
         }
         if attrs.is_some_and(|attrs| attrs.key != *inode) {
             return Err(invalid(Rule::OneInode));
         }
-        if let Some(generation) = self.key_at(&place)? {
+        if let Some(generation) = self.writable_key_generation(&location)? {
             // A restored version need not be re-encrypted.
             let is_new = head.change.leaf.restored == 0;
             let has_stale_attrs = attrs.is_some_and(|attrs| attrs.leaf.generation != generation);
@@ -152,9 +152,9 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
         receipts_until: Option<LogTime>,
     ) -> Result<(), OpError> {
         let (key, leaf) = (&staged.key, &staged.leaf);
-        let place = self.writable_directory(&leaf.directory, None)?;
-        let home = place.home;
-        self.key_at(&place)?;
+        let location = self.writable_directory(&leaf.directory, None)?;
+        let home = location.home;
+        self.writable_key_generation(&location)?;
         if let Some(state) = inode_state(self.tables, &key.inode)? {
             if self.writable(&key.inode)?.home != home {
                 return Err(Rejection::CrossHome.into());
@@ -194,8 +194,8 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
     }
 
     pub(super) fn set_attrs(&mut self, attrs: &Change<InodeId, AttrsLeaf>) -> Result<(), OpError> {
-        let place = self.writable(&attrs.key)?;
-        if self.key_at(&place)?.is_some_and(|generation| generation != attrs.leaf.generation) {
+        let location = self.writable(&attrs.key)?;
+        if self.writable_key_generation(&location)?.is_some_and(|generation| generation != attrs.leaf.generation) {
             return Err(Rejection::KeysStale.into());
         }
         self.replace_attrs(attrs)
@@ -222,21 +222,21 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
                 BaseManifest { root: row.leaf.root, slots: row.leaf.slots }
             }
         };
-        let restored = leaf.restored != 0;
-        let same = (from.root, from.slots) == (leaf.root, leaf.slots);
-        if restored && head.base != Base::Version(leaf.restored) {
+        let is_restore = leaf.restored != 0;
+        let is_same_manifest = (from.root, from.slots) == (leaf.root, leaf.slots);
+        if is_restore && head.base != Base::Version(leaf.restored) {
             return Err(invalid(Rule::RestoredVersion));
         }
         self.put_slots(inode, home, from, leaf.slots, leaf.root, head.receipts_until)?;
-        if restored && !(same && self.changed_slots().is_empty()) {
+        if is_restore && !(is_same_manifest && self.changed_slots().is_empty()) {
             return Err(invalid(Rule::RestoredVersion));
         }
         let payload = match head.base {
             // A restored version need not be re-encrypted.
-            Base::Version(version) if restored && self.keeps_history() => {
+            Base::Version(version) if is_restore && self.keeps_history() => {
                 let previous = self.version_row(inode, version)?.ok_or(Rejection::Manifest)?;
                 if previous.leaf.payload != leaf.payload {
-                    self.allowance = Allowance::Quota;
+                    self.allowance = QuotaLimit::Quota;
                 } else if (previous.leaf.write, previous.leaf.generation)
                     != (leaf.write, leaf.generation)
                 {
@@ -307,9 +307,9 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
         if changed.root != root {
             return Err(Rejection::Manifest.into());
         }
-        let fresh = pages.checked(fresh_chunks(&pages, &from, changes))?;
+        let new_chunks = pages.checked(fresh_chunks(&pages, &from, changes))?;
         if self.context.core_version >= CORE_VERSION_OWN_CHUNKS {
-            for chunk in &fresh {
+            for chunk in &new_chunks {
                 self.check_owner(&chunk.chunk, inode)?;
             }
         }
@@ -324,7 +324,7 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
         collect::protect(self.tables, inode, root)?;
         let mut position: u64 = load(self.tables, Table::Meta, meta::FEED)?.unwrap_or(0);
         let first = position;
-        for chunk in fresh {
+        for chunk in new_chunks {
             position += 1;
             bytes += u64::from(chunk.length);
             let row = ChunkRow {
@@ -372,16 +372,16 @@ fn fresh_chunks(
     from: &BaseManifest,
     changes: &[(u64, Slot)],
 ) -> Result<Vec<SlotChunk>, ManifestError> {
-    let mut fresh = Vec::new();
+    let mut new_chunks = Vec::new();
     for page in changes.chunk_by(|left, right| left.0 / FANOUT == right.0 / FANOUT) {
         let start = page[0].0 / FANOUT * FANOUT;
         let previous = manifest::read(pages, from.root, from.slots, start, start + FANOUT)?;
         for (slot, content) in page {
             match content {
-                Slot::Chunk(chunk) if !previous.contains(&(*slot, *chunk)) => fresh.push(*chunk),
+                Slot::Chunk(chunk) if !previous.contains(&(*slot, *chunk)) => new_chunks.push(*chunk),
                 _ => {}
             }
         }
     }
-    Ok(fresh)
+    Ok(new_chunks)
 }

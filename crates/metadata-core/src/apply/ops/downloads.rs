@@ -15,16 +15,16 @@ impl<T: Tables> Step<'_, '_, T> {
     /// Counts only direct children of a public directory, and not downloads by the owner.
     pub(super) fn count_download(&mut self, inode: &InodeId) -> Result<(), OpError> {
         let author = self.context.header.principal;
-        let place = locate_live(self.tables, inode, None)?;
-        let directory = place.levels.get(1).ok_or(Rejection::Denied)?;
+        let location = locate_live(self.tables, inode, None)?;
+        let directory = location.levels.get(1).ok_or(Rejection::Denied)?;
         let is_published = public_grant(self.tables, &directory.inode)?.is_some();
-        if !is_published || owner(self.tables, &place.home)? == Some(author) {
+        if !is_published || owner(self.tables, &location.home)? == Some(author) {
             return Err(Rejection::Denied.into());
         }
-        let by_user = download_key(inode, &author);
-        if self.tables.get(Table::Downloads, &by_user)?.is_none() {
+        let user_key = download_key(inode, &author);
+        if self.tables.get(Table::Downloads, &user_key)?.is_none() {
             let count: u64 = load(self.tables, Table::Downloads, inode.as_bytes())?.unwrap_or(0);
-            self.tables.put(Table::Downloads, &by_user, Vec::new());
+            self.tables.put(Table::Downloads, &user_key, Vec::new());
             self.tables.put(Table::Downloads, inode.as_bytes(), encode(&count.saturating_add(1)));
         }
         Ok(())

@@ -34,7 +34,7 @@ impl<T: Tables> Step<'_, '_, T> {
         if !self.consume_invite(leaf.invite.as_ref())? && !self.context.open_registration {
             return Err(Rejection::InviteRequired.into());
         }
-        self.check_free(&group.key, &leaf.principal)?;
+        self.check_principal_unused(&group.key, &leaf.principal)?;
         if group.expected.is_some() || vault.expected.is_some() || attrs.expected.is_some() {
             return Err(invalid(Rule::UserIsNew));
         }
@@ -52,11 +52,11 @@ impl<T: Tables> Step<'_, '_, T> {
         if record.path.len() > SEALED_PATH_BYTES_MAX {
             return Err(invalid(Rule::AccessRecord));
         }
-        let is_alone = lists
+        let is_founder_only = lists
             .members
             .iter()
             .all(|member| member.principal == founder && member.identity == leaf.founder_identity);
-        if !is_alone {
+        if !is_founder_only {
             return Err(invalid(Rule::HomeMembers));
         }
         let state = InodeState {
@@ -73,8 +73,8 @@ impl<T: Tables> Step<'_, '_, T> {
         let object = Object::Group(group.key.clone());
         let row = self.row(object, None, leaf, Leaf::Group, Vec::new(), Vec::new());
         self.tables.put(Table::Groups, name.as_bytes(), encode(&row));
-        let place = locate_live(self.tables, &leaf.home, None)?;
-        self.put_access(vault, Former::empty(FIRST_EPOCH), &place, lists, (0, 0))?;
+        let location = locate_live(self.tables, &leaf.home, None)?;
+        self.put_access(vault, Former::empty(FIRST_EPOCH), &location, lists, (0, 0))?;
         self.put_attrs(attrs, None)?;
         self.charge(&leaf.home, &leaf.home, Usage { bytes: ENTRY_BYTES, inodes: 1, rows: 0 })
     }

@@ -15,7 +15,7 @@ use crate::apply::tree::{inode_state, locate_any};
 use crate::apply::{OpError, migration, pending_purge};
 use crate::state::{
     ATTRS_TAG, CORE_VERSION_HISTORY, EntryHistory, InodeState, IntervalBound, OpRef, Row, Usage,
-    entry_key, former_key, left_name_key, load, previous_attrs_key, trash_by_home_key, trash_key,
+    entry_key, former_key, previous_name_key, load, previous_attrs_key, trash_by_home_key, trash_key,
 };
 use crate::tables::{Overlay, Table, TableError, Tables};
 
@@ -47,18 +47,18 @@ pub(crate) fn archive_entry<T: Tables>(
     row: Row<EntryLeaf>,
     replaced_by: IntervalBound,
 ) -> Result<u64, TableError> {
-    let mut note = row.note()?;
+    let mut entry_history = row.note()?;
     let versions = versions_of(tables, &row.leaf.inode)?;
-    let other = if row.leaf.state == EntryState::Live {
+    let other_end = if row.leaf.state == EntryState::Live {
         IntervalBound { versions, ..replaced_by }
     } else {
-        let itself = IntervalBound { at: row.at, time: row.time, hash: row.hash, versions };
-        note.other_end.unwrap_or(itself)
+        let own_bound = IntervalBound { at: row.at, time: row.time, hash: row.hash, versions };
+        entry_history.other_end.unwrap_or(own_bound)
     };
-    note.other_end = Some(other);
-    let row = row.with_note(&note);
+    entry_history.other_end = Some(other_end);
+    let row = row.with_history(&entry_history);
     tables.put(Table::Former, &former_key(key, row.began()?), encode(&row));
-    Ok(note.before.saturating_add(other.versions))
+    Ok(entry_history.before.saturating_add(other_end.versions))
 }
 
 impl<T: Tables> Step<'_, '_, T> {
@@ -73,7 +73,7 @@ impl<T: Tables> Step<'_, '_, T> {
         existing: Option<&[u8]>,
         displaced: Option<Row<EntryLeaf>>,
     ) -> Result<(), OpError> {
-        let mut row = self.name_row(entry, existing)?;
+        let mut row = self.build_entry_row(entry, existing)?;
         if self.keeps_history() && row.payload.len() > SEALED_NAME_BYTES_MAX {
             return Err(Rejection::Payload.into());
         }
@@ -92,10 +92,10 @@ impl<T: Tables> Step<'_, '_, T> {
             if self.keeps_history() {
                 let is_restore = displaced.leaf.inode == entry.leaf.inode;
                 let before = displaced.note()?.before;
-                let by = IntervalBound { at: row.at, time: row.time, hash: row.hash, versions: 0 };
-                let counted = archive_entry(self.tables, &entry.key, displaced, by)?;
-                let before = if is_restore { before } else { counted };
-                row = row.with_note(&EntryHistory { before, ..EntryHistory::default() });
+                let replaced_by = IntervalBound { at: row.at, time: row.time, hash: row.hash, versions: 0 };
+                let total_versions = archive_entry(self.tables, &entry.key, displaced, replaced_by)?;
+                let before = if is_restore { before } else { total_versions };
+                row = row.with_history(&EntryHistory { before, ..EntryHistory::default() });
                 self.tables.delete(Table::Removed, &key);
             } else if displaced.leaf.inode != entry.leaf.inode {
                 self.keep_in_trash(&entry.key, &displaced)?;
@@ -106,12 +106,12 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Replaces a live entry with a tombstone.
-    pub(super) fn end_name(
+    pub(super) fn write_tombstone(
         &mut self,
         entry: &Change<EntryKey, EntryLeaf>,
         old_row: &Row<EntryLeaf>,
     ) -> Result<(), OpError> {
-        let row = self.name_row(entry, Some(&old_row.payload))?;
+        let row = self.build_entry_row(entry, Some(&old_row.payload))?;
         let key = entry_key(&entry.key);
         if !self.keeps_history() {
             self.tables.put(Table::Entries, &key, encode(&row));
@@ -120,9 +120,9 @@ impl<T: Tables> Step<'_, '_, T> {
         let versions = versions_of(self.tables, &old_row.leaf.inode)?;
         let began =
             IntervalBound { at: old_row.at, time: old_row.time, hash: old_row.hash, versions };
-        let note = EntryHistory { other_end: Some(began), ..old_row.note()? };
+        let entry_history = EntryHistory { other_end: Some(began), ..old_row.note()? };
         self.tables.delete(Table::Entries, &key);
-        self.tables.put(Table::Removed, &key, encode(&row.with_note(&note)));
+        self.tables.put(Table::Removed, &key, encode(&row.with_history(&entry_history)));
         Ok(())
     }
 
@@ -132,15 +132,15 @@ impl<T: Tables> Step<'_, '_, T> {
         entry: &Change<EntryKey, EntryLeaf>,
         old_row: &Row<EntryLeaf>,
     ) -> Result<(), OpError> {
-        let row = self.name_row(entry, Some(&old_row.payload))?;
+        let row = self.build_entry_row(entry, Some(&old_row.payload))?;
         if row.payload.len() > SEALED_NAME_BYTES_MAX {
             return Err(Rejection::Payload.into());
         }
-        let mut note = old_row.note()?;
-        let itself =
+        let mut entry_history = old_row.note()?;
+        let own_bound =
             IntervalBound { at: old_row.at, time: old_row.time, hash: old_row.hash, versions: 0 };
-        note.first.get_or_insert(itself);
-        self.tables.put(Table::Entries, &entry_key(&entry.key), encode(&row.with_note(&note)));
+        entry_history.first.get_or_insert(own_bound);
+        self.tables.put(Table::Entries, &entry_key(&entry.key), encode(&row.with_history(&entry_history)));
         Ok(())
     }
 
@@ -156,9 +156,9 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Indexes a previous name of an inode, so that a purge can find its row. `began` is the op that created the name.
-    pub(super) fn record_left_name(&mut self, inode: &InodeId, key: &EntryKey, began: OpRef) {
+    pub(super) fn record_previous_name(&mut self, inode: &InodeId, key: &EntryKey, began: OpRef) {
         if self.keeps_history() {
-            self.tables.put(Table::LeftNames, &left_name_key(inode, began, key), Vec::new());
+            self.tables.put(Table::LeftNames, &previous_name_key(inode, began, key), Vec::new());
         }
     }
 
@@ -168,16 +168,16 @@ impl<T: Tables> Step<'_, '_, T> {
         inode: &InodeId,
         state: &InodeState,
     ) -> Result<(), OpError> {
-        let Some(last) = &state.parent else { return Ok(()) };
-        let old = trash_key(&last.directory, inode);
+        let Some(last_entry) = &state.parent else { return Ok(()) };
+        let legacy_trash_key = trash_key(&last_entry.directory, inode);
         if !self.keeps_history() {
-            self.tables.delete(Table::Trash, &old);
+            self.tables.delete(Table::Trash, &legacy_trash_key);
             return Ok(());
         }
-        migration::migrate_trash_row(self.tables, &last.directory, inode)?;
-        if let Some(row) = current_entry(self.tables, last)?.filter(|row| row.leaf.inode == *inode)
+        migration::migrate_trash_row(self.tables, &last_entry.directory, inode)?;
+        if let Some(row) = current_entry(self.tables, last_entry)?.filter(|row| row.leaf.inode == *inode)
         {
-            migration::migrate_before_reuse(self.tables, *last, row)?;
+            migration::migrate_before_reuse(self.tables, *last_entry, row)?;
         }
         let since = pending_purge::find(self.tables, inode)?.map(|pending| pending.since);
         let key = since.map(|since| trash_by_home_key(&state.home, since, inode));
@@ -191,13 +191,13 @@ impl<T: Tables> Step<'_, '_, T> {
         // Inodes unlinked under core version 1 have no row in `Table::TrashByHome`.
         let began = match began {
             Some(began) => Some(began),
-            None => current_entry(self.tables, last)?
+            None => current_entry(self.tables, last_entry)?
                 .filter(|row| row.leaf.inode == *inode)
                 .map(|row| row.began())
                 .transpose()?,
         };
         if let Some(began) = began {
-            self.record_left_name(inode, last, began);
+            self.record_previous_name(inode, last_entry, began);
         }
         Ok(())
     }

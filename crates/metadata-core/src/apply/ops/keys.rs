@@ -28,8 +28,8 @@ impl<T: Tables> Step<'_, '_, T> {
         entry: &Change<EntryKey, EntryLeaf>,
         previous: &FormerKey,
     ) -> Result<(), OpError> {
-        let place = self.writable_directory(&entry.key.directory, None)?;
-        let row = self.live_row(entry)?;
+        let location = self.writable_directory(&entry.key.directory, None)?;
+        let row = self.load_live_entry(entry)?;
         let (old, new) = (&row.leaf, &entry.leaf);
         let on_demand = self.context.core_version >= CORE_VERSION_REVOKE;
         if old.is_vault_root() || !(on_demand || is_stale(self.tables, &entry.key, old)?) {
@@ -45,7 +45,7 @@ impl<T: Tables> Step<'_, '_, T> {
         if !only_keys_change {
             return Err(invalid(Rule::NextKey));
         }
-        self.check_sealed_for(new, &place)?;
+        self.check_key_generation(new, &location)?;
         if is_stale(self.tables, &entry.key, new)? {
             return Err(Rejection::KeysStale.into());
         }
@@ -54,12 +54,12 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Checks that a new entry is encrypted with its directory's current key.
-    pub(super) fn check_sealed_for(
+    pub(super) fn check_key_generation(
         &self,
         leaf: &EntryLeaf,
-        place: &Location,
+        location: &Location,
     ) -> Result<(), OpError> {
-        match self.key_at(place)? {
+        match self.writable_key_generation(location)? {
             Some(generation) if generation != leaf.generation => Err(Rejection::KeysStale.into()),
             _ => Ok(()),
         }
@@ -72,26 +72,26 @@ impl<T: Tables> Step<'_, '_, T> {
         new: (&EntryLeaf, &Location),
         key: NewKey<'_>,
     ) -> Result<(), OpError> {
-        let ((name, old, source_place), (new, place)) = (old, new);
+        let ((name, old, source_location), (new, location)) = (old, new);
         if self.context.core_version >= CORE_VERSION_ACCESS
             && new.is_vault_root() != old.is_vault_root()
         {
             return Err(invalid(Rule::NextKey));
         }
-        let is_same_vault = source_place.vault() == place.vault();
-        self.check_sealed_for(new, place)?;
+        let is_same_vault = source_location.vault() == location.vault();
+        self.check_key_generation(new, location)?;
         if is_same_vault && self.keeps_continuity() {
-            if self.passes_adopted(source_place, place)? {
-                self.adopt(&old.inode, place)?;
+            if self.crosses_adopted_directory(source_location, location)? {
+                self.adopt(&old.inode, location)?;
             }
         } else if is_same_vault && self.context.core_version >= CORE_VERSION_REVOKE {
-            self.inherit_adoption(&old.inode, source_place)?;
+            self.inherit_adoption(&old.inode, source_location)?;
         }
         match key {
             NewKey::Same if !is_same_vault => Err(Rejection::AccessChanged.into()),
             // Key exposure is irrelevant where only the owner writes.
-            NewKey::Same if self.key_at(place)?.is_none() => Ok(()),
-            NewKey::Same if self.is_exposed(name, old, source_place)? => {
+            NewKey::Same if self.writable_key_generation(location)?.is_none() => Ok(()),
+            NewKey::Same if self.is_exposed(name, old, source_location)? => {
                 Err(Rejection::KeysStale.into())
             }
             NewKey::Same => {
@@ -101,14 +101,14 @@ impl<T: Tables> Step<'_, '_, T> {
             NewKey::Renewed(_)
                 if is_same_vault
                     && self.context.core_version < CORE_VERSION_REVOKE
-                    && !self.is_exposed(name, old, source_place)? =>
+                    && !self.is_exposed(name, old, source_location)? =>
             {
                 Err(invalid(Rule::NothingToRenew))
             }
             NewKey::Renewed(previous) => {
                 if !is_same_vault {
-                    self.adopt(&old.inode, place)?;
-                    self.record_move_out(source_place)?;
+                    self.adopt(&old.inode, location)?;
+                    self.record_move_out(source_location)?;
                 }
                 self.archive_key(&old.inode, old, new, previous)
             }
@@ -120,15 +120,15 @@ impl<T: Tables> Step<'_, '_, T> {
     fn inherit_adoption(
         &mut self,
         inode: &InodeId,
-        source_place: &Location,
+        source_location: &Location,
     ) -> Result<(), OpError> {
-        let above = source_place
+        let ancestors = source_location
             .levels
             .iter()
             .map(|level| &level.inode)
-            .take_while(|it| *it != source_place.vault());
+            .take_while(|it| *it != source_location.vault());
         let mut latest: Option<u64> = None;
-        for inode in above.chain([inode]) {
+        for inode in ancestors.chain([inode]) {
             latest = latest.max(load(self.tables, Table::Adopted, inode.as_bytes())?);
         }
         if let Some(latest) = latest {
@@ -142,7 +142,7 @@ impl<T: Tables> Step<'_, '_, T> {
         &self,
         name: &EntryKey,
         leaf: &EntryLeaf,
-        source_place: &Location,
+        source_location: &Location,
     ) -> Result<bool, OpError> {
         if leaf.is_vault_root() {
             return Ok(false);
@@ -150,13 +150,13 @@ impl<T: Tables> Step<'_, '_, T> {
         if is_stale(self.tables, name, leaf)? {
             return Ok(true);
         }
-        match self.key_at(source_place) {
+        match self.writable_key_generation(source_location) {
             Ok(Some(_)) => Ok(false),
             // An unshared home can contain items that were moved in with keys that others know.
             Ok(None) => {
-                let home = unshared_home(self.tables, source_place.vault())?;
+                let home = unshared_home(self.tables, source_location.vault())?;
                 let epoch = home.map_or(1, |home| home.leaf.epoch);
-                Ok(generation_at(self.tables, source_place, epoch)?.is_none())
+                Ok(generation_at(self.tables, source_location, epoch)?.is_none())
             }
             Err(OpError::Refused(_)) => Ok(true),
             Err(error) => Err(error),
@@ -193,9 +193,9 @@ impl<T: Tables> Step<'_, '_, T> {
         if previous.sealed.is_empty() || previous.sealed.len() > WRAP_BYTES_MAX {
             return Err(invalid(Rule::SealedKeyLength));
         }
-        let kept = StoredKey { sealed_under, sealed: previous.sealed.clone() };
+        let stored_key = StoredKey { sealed_under, sealed: previous.sealed.clone() };
         let key = previous_key_key(inode, previous.generation);
-        self.tables.put(Table::FormerKeys, &key, encode(&kept));
+        self.tables.put(Table::FormerKeys, &key, encode(&stored_key));
         Ok(())
     }
 }

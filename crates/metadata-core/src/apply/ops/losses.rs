@@ -39,10 +39,10 @@ impl<T: Tables> Step<'_, '_, T> {
     ) -> Result<(), OpError> {
         let now = self.context.time;
         let until = |member: &Member| member.until.map_or(u64::MAX, LogTime::unix_ms);
-        let (mut losses, mut joined) = (Losses::new(), Vec::new());
+        let (mut losses, mut new_members) = (Losses::new(), Vec::new());
         for old in previous {
             let new = members.binary_search_by_key(&old.principal, |member| member.principal);
-            let new = new.ok().and_then(|at| members.get(at));
+            let new = new.ok().and_then(|index| members.get(index));
             let is_kept = new.is_some_and(|new| new.role >= old.role && until(new) >= until(old));
             let row: Option<AccessRow> =
                 load(self.tables, Table::Access, &access_key(&old.principal, vault))?;
@@ -55,24 +55,24 @@ impl<T: Tables> Step<'_, '_, T> {
                 losses.entry(end).or_default().insert(member.principal);
             }
             if previous.binary_search_by_key(&member.principal, |old| old.principal).is_err() {
-                joined.push(member.principal);
+                new_members.push(member.principal);
             }
         }
         self.record_losses(losses)?;
         let is_group = *vault == record.home && group(self.tables, &record.owner)?.is_some();
-        if is_group { self.inherit_group_expiries(&record.owner, &joined) } else { Ok(()) }
+        if is_group { self.inherit_group_expiries(&record.owner, &new_members) } else { Ok(()) }
     }
 
     /// Copies the future expiries of a group's grants to its new members, whose tickets must then be invalidated too.
     fn inherit_group_expiries(
         &mut self,
         group: &PrincipalId,
-        joined: &[PrincipalId],
+        new_members: &[PrincipalId],
     ) -> Result<(), OpError> {
         let from = loss_key(group, LogTime::from_unix_ms(u64::MAX));
         let to = loss_key(group, self.context.time);
         for (key, _) in self.tables.scan(Table::Losses, &from, &to, EXPIRIES_MAX)? {
-            for principal in joined {
+            for principal in new_members {
                 let key = [principal.as_bytes(), &key[16..]].concat();
                 self.tables.put(Table::Losses, &key, Vec::new());
             }
@@ -88,9 +88,9 @@ impl<T: Tables> Step<'_, '_, T> {
             let Some(state) = shared_vault(self.tables, vault)? else { break };
             // Record this once per vault and log time. Vault and user IDs are both random, so the vault ID can serve as
             // the marker.
-            let noted = loss_key(&PrincipalId::from_bytes(*vault.as_bytes()), now);
-            if self.tables.get(Table::Losses, &noted)?.is_none() {
-                self.tables.put(Table::Losses, &noted, Vec::new());
+            let marker_key = loss_key(&PrincipalId::from_bytes(*vault.as_bytes()), now);
+            if self.tables.get(Table::Losses, &marker_key)?.is_none() {
+                self.tables.put(Table::Losses, &marker_key, Vec::new());
                 let members = members_of(self.tables, &state)?;
                 principals.extend(members.iter().map(|member| member.principal));
             }
@@ -102,28 +102,28 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Records a loss of access for the members of the vaults that an item is moved out of.
-    pub(super) fn record_move_out(&mut self, source_place: &Location) -> Result<(), OpError> {
-        self.record_lost_inheritance(&source_place.vaults)
+    pub(super) fn record_move_out(&mut self, source_location: &Location) -> Result<(), OpError> {
+        self.record_lost_inheritance(&source_location.vaults)
     }
 
     fn record_losses(&mut self, losses: Losses) -> Result<(), OpError> {
-        let mut noted: BTreeSet<(PrincipalId, LogTime)> = BTreeSet::new();
+        let mut user_losses: BTreeSet<(PrincipalId, LogTime)> = BTreeSet::new();
         for (from, affected) in losses {
             for principal in affected {
-                noted.insert((principal, from));
+                user_losses.insert((principal, from));
                 if let Some(group) = group(self.tables, &principal)?
                     && let Some(home) = shared_vault(self.tables, &group.leaf.home)?
                 {
                     let members = members_of(self.tables, &home)?;
-                    noted.extend(members.iter().map(|member| (member.principal, from)));
+                    user_losses.extend(members.iter().map(|member| (member.principal, from)));
                 }
-                if noted.len() > PRINCIPALS_MAX {
+                if user_losses.len() > PRINCIPALS_MAX {
                     return Ok(());
                 }
             }
         }
         let cutoff = self.context.time.unix_ms().saturating_sub(LOSS_RETENTION_MS);
-        for (affected, mut from) in noted {
+        for (affected, mut from) in user_losses {
             let old = loss_key(&affected, LogTime::from_unix_ms(cutoff));
             let end = loss_key(&affected, LogTime::ZERO);
             for (key, _) in self.tables.scan(Table::Losses, &old, &end, EXPIRED_PER_INSERT)? {

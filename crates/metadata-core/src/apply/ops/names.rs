@@ -21,18 +21,18 @@ impl<T: Tables> Step<'_, '_, T> {
         to: &Change<EntryKey, EntryLeaf>,
         new_key: NewKey<'_>,
     ) -> Result<(), OpError> {
-        let source_place = if self.keeps_history() {
+        let source_location = if self.keeps_history() {
             self.writable_or_deleted(&from.key.directory)?
         } else {
             self.writable_directory(&from.key.directory, None)?
         };
-        let source = self.live_row(from)?;
+        let source = self.load_live_entry(from)?;
         let inode = source.leaf.inode;
         let moving_directory = source.leaf.kind == Kind::Directory;
-        let place =
+        let location =
             self.writable_directory(&to.key.directory, moving_directory.then_some(&inode))?;
-        let home = place.home;
-        if home != source_place.home {
+        let home = location.home;
+        if home != source_location.home {
             return Err(Rejection::CrossHome.into());
         }
         if from.key == to.key {
@@ -55,24 +55,24 @@ impl<T: Tables> Step<'_, '_, T> {
         expect(Object::Entry(to.key), target.as_ref(), to.expected)?;
         self.check_restricted(&inode, &source.leaf, &home)?;
         self.check_adopted(&source.leaf, &to.leaf)?;
-        self.check_key((&from.key, &source.leaf, &source_place), (&to.leaf, &place), new_key)?;
+        self.check_key((&from.key, &source.leaf, &source_location), (&to.leaf, &location), new_key)?;
         let replaced = target.as_ref().filter(|target| target.leaf.state == EntryState::Live);
         let replaced_live = replaced.is_some();
         if let Some(target) = replaced {
             self.check_replaceable(&target.leaf, moving_directory)?;
             self.check_restricted(&target.leaf.inode, &target.leaf, &home)?;
-            self.unlink(&target.leaf.inode, &place, target.began()?)?;
+            self.unlink(&target.leaf.inode, &location, target.began()?)?;
         }
-        self.count_restricted(&inode, Some(&source_place), Some(&place))?;
-        self.end_name(from, &source)?;
-        self.record_left_name(&inode, &from.key, source.began()?);
+        self.count_restricted(&inode, Some(&source_location), Some(&location))?;
+        self.write_tombstone(from, &source)?;
+        self.record_previous_name(&inode, &from.key, source.began()?);
         self.link(to, None, target)?;
         let mut state = inode_state(self.tables, &inode)?.ok_or(Rejection::NotFound)?;
         state.parent = Some(to.key);
         self.tables.put(Table::Inodes, inode.as_bytes(), encode(&state));
-        self.count_children(&from.key.directory, -1)?;
+        self.adjust_child_count(&from.key.directory, -1)?;
         if !replaced_live {
-            self.count_children(&to.key.directory, 1)?;
+            self.adjust_child_count(&to.key.directory, 1)?;
         }
         self.charge(&home, &inode, Usage { bytes: ENTRY_BYTES, inodes: 0, rows: 0 })
     }
@@ -93,8 +93,8 @@ impl<T: Tables> Step<'_, '_, T> {
         entry: &Change<EntryKey, EntryLeaf>,
         only_empty: bool,
     ) -> Result<(), OpError> {
-        let place = self.writable_directory(&entry.key.directory, None)?;
-        let row = self.live_row(entry)?;
+        let location = self.writable_directory(&entry.key.directory, None)?;
+        let row = self.load_live_entry(entry)?;
         if entry.leaf != (EntryLeaf { state: EntryState::Deleted, ..row.leaf.clone() }) {
             return Err(invalid(Rule::Tombstone));
         }
@@ -105,10 +105,10 @@ impl<T: Tables> Step<'_, '_, T> {
         {
             return Err(Rejection::NotEmpty.into());
         }
-        self.check_restricted(&inode, &row.leaf, &place.home)?;
-        self.end_name(entry, &row)?;
-        self.unlink(&inode, &place, row.began()?)?;
-        self.count_children(&entry.key.directory, -1)
+        self.check_restricted(&inode, &row.leaf, &location.home)?;
+        self.write_tombstone(entry, &row)?;
+        self.unlink(&inode, &location, row.began()?)?;
+        self.adjust_child_count(&entry.key.directory, -1)
     }
 
     pub(super) fn undelete(
@@ -117,8 +117,8 @@ impl<T: Tables> Step<'_, '_, T> {
         new_key: NewKey<'_>,
     ) -> Result<(), OpError> {
         let (key, leaf) = (&entry.key, &entry.leaf);
-        let place = self.writable_directory(&key.directory, None)?;
-        let home = place.home;
+        let location = self.writable_directory(&key.directory, None)?;
+        let home = location.home;
         check_entry(leaf)?;
         if leaf.state != EntryState::Live {
             return Err(invalid(Rule::RestoredIsLive));
@@ -133,10 +133,10 @@ impl<T: Tables> Step<'_, '_, T> {
         if state.linked || state.kind != leaf.kind || leaf.adopted_at > self.at.sequence {
             return Err(invalid(Rule::RestoredWasDeleted));
         }
-        self.check_old_place(&state, leaf, &place, new_key)?;
-        let existing = self.free_name(entry)?;
-        let own = existing.as_ref().filter(|existing| existing.leaf.inode == leaf.inode);
-        let payload = own.map(|own| own.payload.clone());
+        self.check_restore_source(&state, leaf, &location, new_key)?;
+        let existing = self.check_name_unused(entry)?;
+        let own_tombstone = existing.as_ref().filter(|existing| existing.leaf.inode == leaf.inode);
+        let payload = own_tombstone.map(|own_tombstone| own_tombstone.payload.clone());
         if payload.is_none() && !self.keeps_history() {
             let name = Usage { bytes: ENTRY_BYTES, inodes: 0, rows: 0 };
             self.charge(&home, &leaf.inode, name)?;
@@ -146,23 +146,23 @@ impl<T: Tables> Step<'_, '_, T> {
         let existing =
             if self.keeps_history() { history::current_entry(self.tables, key)? } else { existing };
         self.link(entry, payload.as_deref(), existing)?;
-        self.count_restricted(&leaf.inode, None, Some(&place))?;
+        self.count_restricted(&leaf.inode, None, Some(&location))?;
         state.parent = Some(*key);
         state.linked = true;
         self.tables.put(Table::Inodes, leaf.inode.as_bytes(), encode(&state));
         if pending_purge::take(self.tables, &leaf.inode)? {
             pending_purge::count(self.tables, -1)?;
         }
-        self.count_children(&key.directory, 1)
+        self.adjust_child_count(&key.directory, 1)
     }
 
     /// Restoring an item requires write access to its previous directory, and that its removal is visible to the
     /// author.
-    fn check_old_place(
+    fn check_restore_source(
         &mut self,
         state: &InodeState,
         leaf: &EntryLeaf,
-        place: &Location,
+        location: &Location,
         new_key: NewKey<'_>,
     ) -> Result<(), OpError> {
         if self.context.core_version < CORE_VERSION_ACCESS {
@@ -175,14 +175,14 @@ impl<T: Tables> Step<'_, '_, T> {
             let owns = access::owns(self.tables, author, &state.home)?;
             return if owns { Ok(()) } else { Err(Rejection::Denied.into()) };
         };
-        let source_place = self.writable_or_deleted(&name.directory)?;
-        let reader = access::reader(self.tables, author, &source_place, self.context.time)?;
+        let source_location = self.writable_or_deleted(&name.directory)?;
+        let reader = access::reader(self.tables, author, &source_location, self.context.time)?;
         let since = reader.ok_or(Rejection::Denied)?.since;
         if row.ended()?.is_some_and(|ended| ended.sequence < since) {
             return Err(Rejection::Denied.into());
         }
         self.check_adopted(&row.leaf, leaf)?;
-        self.check_key((&name, &row.leaf, &source_place), (leaf, place), new_key)
+        self.check_key((&name, &row.leaf, &source_location), (leaf, location), new_key)
     }
 
     /// A move must not lower `adopted_at`: other clients would treat the changes after it as forged.
@@ -204,7 +204,7 @@ impl<T: Tables> Step<'_, '_, T> {
         let can_contain_vault = leaf.kind == Kind::Directory || leaf.is_vault_root();
         if self.context.core_version < CORE_VERSION_ACCESS
             || !can_contain_vault
-            || self.restricted_in(inode)? == 0
+            || self.restricted_vault_count(inode)? == 0
             || access::owns(self.tables, self.context.header.principal, home)?
         {
             return Ok(());
@@ -213,7 +213,7 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// The number of live restricted vaults at or below an inode.
-    fn restricted_in(&self, inode: &InodeId) -> Result<u64, OpError> {
+    fn restricted_vault_count(&self, inode: &InodeId) -> Result<u64, OpError> {
         Ok(load(self.tables, Table::Restricted, inode.as_bytes())?.unwrap_or(0))
     }
 
@@ -227,7 +227,7 @@ impl<T: Tables> Step<'_, '_, T> {
         if self.context.core_version < CORE_VERSION_ACCESS {
             return Ok(());
         }
-        match self.restricted_in(inode)? {
+        match self.restricted_vault_count(inode)? {
             0 => Ok(()),
             moved_count => {
                 add_restricted(self.tables, from, |count| count.saturating_sub(moved_count))?;

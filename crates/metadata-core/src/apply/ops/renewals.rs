@@ -64,7 +64,7 @@ impl<T: Tables> Step<'_, '_, T> {
             return Err(invalid(Rule::OnlyKeysChange));
         }
         self.renew_home(old, vault)?;
-        let number = self.count_renewals(&old.principal)?;
+        let number = self.next_rotation_number(&old.principal)?;
         let keyring = self.context.payload(&new.keyring, None)?;
         let login_record = self.context.payload(&new.login_record, None)?;
         let object = Object::User(user.key.clone());
@@ -105,11 +105,11 @@ impl<T: Tables> Step<'_, '_, T> {
         self.put_vault(vault)
     }
 
-    fn count_renewals(&self, principal: &PrincipalId) -> Result<u32, OpError> {
+    fn next_rotation_number(&self, principal: &PrincipalId) -> Result<u32, OpError> {
         let (from, to) = (principal.as_bytes(), after_prefix(principal.as_bytes()));
-        let known = self.tables.scan(Table::Renewals, from, &to, usize::MAX)?.len();
-        match u32::try_from(known) {
-            Ok(known) if known < RENEWALS_MAX => Ok(known),
+        let count = self.tables.scan(Table::Renewals, from, &to, usize::MAX)?.len();
+        match u32::try_from(count) {
+            Ok(count) if count < RENEWALS_MAX => Ok(count),
             _ => Err(invalid(Rule::UserRenewal)),
         }
     }

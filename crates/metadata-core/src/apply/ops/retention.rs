@@ -22,7 +22,7 @@ impl<T: Tables> Step<'_, '_, T> {
         directory: &InodeId,
         rule: Option<&RetentionRule>,
     ) -> Result<(), OpError> {
-        let home = self.own_home(directory)?;
+        let home = self.check_home_owner(directory)?;
         if rule.is_some_and(|rule| rule.steps.len() > STEPS_MAX) {
             return Err(invalid(Rule::RetentionSteps));
         }
@@ -45,7 +45,7 @@ impl<T: Tables> Step<'_, '_, T> {
         target: PurgeTarget,
         parts: PurgeParts,
     ) -> Result<(), OpError> {
-        let home = self.own_home(&target.directory)?;
+        let home = self.check_home_owner(&target.directory)?;
         if requests_of(self.tables, &home)?.len() >= PURGES_MAX {
             return Err(invalid(Rule::PendingPurges));
         }
@@ -61,7 +61,7 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     pub(super) fn cancel_purge(&mut self, target: &PurgeTarget) -> Result<(), OpError> {
-        let home = self.own_home(&target.directory)?;
+        let home = self.check_home_owner(&target.directory)?;
         let mut requests = requests_of(self.tables, &home)?;
         requests.retain(|request| request.target == *target);
         for request in &requests {
@@ -71,7 +71,7 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// The home of a directory, if the author owns it.
-    fn own_home(&self, inode: &InodeId) -> Result<InodeId, OpError> {
+    fn check_home_owner(&self, inode: &InodeId) -> Result<InodeId, OpError> {
         let (home, author) = (locate_any(self.tables, inode)?.home, self.context.header.principal);
         // Suspending a user ends their sessions, but they could still sign this op with their identity key.
         if is_suspended(self.tables, &author)? || !access::owns(self.tables, author, &home)? {

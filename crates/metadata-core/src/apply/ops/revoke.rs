@@ -8,7 +8,7 @@ use coffer_model::op::{Change, Rejection, Rule};
 use coffer_model::time::LogTime;
 
 use super::sharing::Lists;
-use super::{Allowance, Step, expect, invalid};
+use super::{QuotaLimit, Step, expect, invalid};
 use crate::access::{group, owns, record, shared_vault};
 use crate::apply::OpError;
 use crate::apply::tree::locate_live;
@@ -18,16 +18,16 @@ use crate::tables::{Table, Tables};
 impl<T: Tables> Step<'_, '_, T> {
     pub(super) fn revoke(&mut self, vault: &Change<InodeId, AccessLeaf>) -> Result<(), OpError> {
         let (inode, author) = (&vault.key, self.context.header.principal);
-        let place = locate_live(self.tables, inode, None)?;
+        let location = locate_live(self.tables, inode, None)?;
         let state = shared_vault(self.tables, inode)?.ok_or(Rejection::Denied)?;
-        let is_home = *inode == place.home;
-        let may_revoke = is_home || owns(self.tables, author, &place.home)?;
+        let is_home = *inode == location.home;
+        let may_revoke = is_home || owns(self.tables, author, &location.home)?;
         if !may_revoke || group(self.tables, &state.owner)?.is_none() {
             return Err(Rejection::Denied.into());
         }
         // The bundle must reference the access records of the vault and of the home, because clients verify the op
         // against both.
-        if !self.context.cited.contains(inode) || !self.context.cited.contains(&place.home) {
+        if !self.context.cited.contains(inode) || !self.context.cited.contains(&location.home) {
             return Err(Rejection::AccessChanged.into());
         }
         let row = record(self.tables, &state)?.row;
@@ -45,13 +45,13 @@ impl<T: Tables> Step<'_, '_, T> {
             return Err(invalid(Rule::GroupMembers));
         }
         match revocation {
-            Revocation::Revokes(_) => self.allowance = Allowance::Unbounded,
+            Revocation::Revokes(_) => self.allowance = QuotaLimit::Unbounded,
             Revocation::Reinstates(reinstated) => {
                 let keys: Vec<MemberKey> = parse(Table::AccessRecords, &row.second_payload)?;
-                let holders = members.iter().zip(&keys).filter(|(_, key)| !key.sealed.is_empty());
+                let key_holders = members.iter().zip(&keys).filter(|(_, key)| !key.sealed.is_empty());
                 // Only a member with the highest role among those who still have the key can be reinstated.
-                let highest = holders.clone().map(|(member, _)| member.role).max();
-                if !holders.into_iter().any(|(member, _)| {
+                let highest = key_holders.clone().map(|(member, _)| member.role).max();
+                if !key_holders.into_iter().any(|(member, _)| {
                     member.principal == reinstated && Some(member.role) == highest
                 }) {
                     return Err(invalid(Rule::SealedKeyLength));
@@ -65,7 +65,7 @@ impl<T: Tables> Step<'_, '_, T> {
         let groups = state.groups.iter().map(with_expiry).collect();
         let lists =
             Lists { members, groups, keys: row.second_payload, next_until: Some(LogTime::ZERO) };
-        let previous = self.previous(inode, &place)?;
+        let previous = self.previous(inode, &location)?;
         // A member who is reinstated sees the same history as before.
         let mut rows = Vec::new();
         for Member { principal, until, .. } in lists.members.iter().filter(|_| !is_home) {
@@ -73,7 +73,7 @@ impl<T: Tables> Step<'_, '_, T> {
             let row: Option<AccessRow> = load(self.tables, Table::Access, &key)?;
             rows.extend(row.map(|row| (key, AccessRow { until: *until, ..row })));
         }
-        self.put_access(vault, previous, &place, lists, (state.since, state.inherits_since))?;
+        self.put_access(vault, previous, &location, lists, (state.since, state.inherits_since))?;
         for (key, row) in rows {
             self.tables.put(Table::Access, &key, encode(&row));
         }

@@ -17,7 +17,7 @@ use coffer_model::op::{Change, Rejection, Rule};
 use coffer_model::time::LogTime;
 
 use super::continuity::Audience;
-use super::{Allowance, Step, check_entry, invalid, length};
+use super::{QuotaLimit, Step, check_entry, invalid, length};
 use crate::access::{
     group, is_root_key_current, is_stale, owner, parent_of, reader, record, shared_vault,
     unshared_home,
@@ -83,15 +83,15 @@ impl<T: Tables> Step<'_, '_, T> {
         entry: Option<&Change<EntryKey, EntryLeaf>>,
     ) -> Result<(), OpError> {
         let inode = &vault.key;
-        let place = self.permitted(locate_live(self.tables, inode, None)?, Role::Admin)?;
+        let location = self.permitted(locate_live(self.tables, inode, None)?, Role::Admin)?;
         let mut state = inode_state(self.tables, inode)?.ok_or(Rejection::NotFound)?;
         let is_first = !state.vault;
         if entry.is_some() != is_first {
             return Err(invalid(Rule::AccessRecord));
         }
         let previous = match entry {
-            Some(entry) => self.first_key(entry, inode)?,
-            None => self.previous(inode, &place)?,
+            Some(entry) => self.check_first_share(entry, inode)?,
+            None => self.previous(inode, &location)?,
         };
         let current = (previous.hash != vault.expected).then_some(previous.hash);
         if let Some(current) = current {
@@ -100,29 +100,29 @@ impl<T: Tables> Step<'_, '_, T> {
         let new = &vault.leaf;
         let lists = self.lists(new, previous.record.as_ref())?;
         let members = &lists.members;
-        self.check_invariants(new, &place, inode, &lists)?;
+        self.check_invariants(new, &location, inode, &lists)?;
         self.check_members(new, &previous, &lists)?;
-        let visible = self.visible_history(&place, &previous.members, members)?;
+        let visible = self.visible_history(&location, &previous.members, members)?;
         let mut preserved = None;
         if self.keeps_continuity() && new.restricted != previous.restricted {
             let mut after = Audience::default();
             after.add_list(self.tables, members.iter().map(|it| it.principal), &lists.groups)?;
             if !new.restricted {
                 // Only an existing vault can lose its restriction, so `vaults[0]` is the vault itself.
-                after.add_vaults(self.tables, &place.vaults[1..])?;
+                after.add_vaults(self.tables, &location.vaults[1..])?;
             }
-            preserved = Some(self.preserve_history(&place, &after)?);
+            preserved = Some(self.preserve_history(&location, &after)?);
         }
         if let Some(entry) = entry {
-            let row = self.live_row(entry)?;
+            let row = self.load_live_entry(entry)?;
             state.vault = true;
             self.tables.put(Table::Inodes, inode.as_bytes(), encode(&state));
             self.rewrap_entry(entry, &row)?;
         }
         // Locate the inode again, since it is now its own nearest vault.
-        let place = locate_live(self.tables, inode, None)?;
-        let wanted = parent_of(self.tables, &place, new.restricted)?;
-        if new.parent.as_ref().map(|parent| (parent.vault, parent.epoch)) != wanted {
+        let location = locate_live(self.tables, inode, None)?;
+        let expected_parent = parent_of(self.tables, &location, new.restricted)?;
+        if new.parent.as_ref().map(|parent| (parent.vault, parent.epoch)) != expected_parent {
             return Err(Rejection::AccessChanged.into());
         }
         let now = self.context.time;
@@ -142,7 +142,7 @@ impl<T: Tables> Step<'_, '_, T> {
         self.check_epoch(new, &previous, must_rotate)?;
         // Waive the quota only if the list shrinks. Otherwise, repeatedly swapping members would bypass it.
         if revokes_member && members.len() < previous.members.len() {
-            self.allowance = Allowance::Unbounded;
+            self.allowance = QuotaLimit::Unbounded;
         }
         let inheritance_changed = has_new_parent || new.restricted != previous.restricted;
         let since = if is_first || inheritance_changed { self.at.sequence } else { previous.since };
@@ -151,9 +151,9 @@ impl<T: Tables> Step<'_, '_, T> {
         let inherits_since =
             if hides_history && !is_first { self.at.sequence } else { previous.inherits_since };
         if new.restricted && !previous.restricted {
-            self.record_lost_inheritance(place.vaults.get(1..).unwrap_or_default())?;
+            self.record_lost_inheritance(location.vaults.get(1..).unwrap_or_default())?;
         }
-        self.put_access(vault, previous, &place, lists, (since, inherits_since))?;
+        self.put_access(vault, previous, &location, lists, (since, inherits_since))?;
         for (principal, since) in visible {
             let key = access_key(&principal, inode);
             if let Some(mut row) = load::<AccessRow>(self.tables, Table::Access, &key)? {
@@ -161,7 +161,7 @@ impl<T: Tables> Step<'_, '_, T> {
                 self.tables.put(Table::Access, &key, encode(&row));
             }
         }
-        preserved.map_or(Ok(()), |usage| self.charge(&place.home, inode, usage))
+        preserved.map_or(Ok(()), |usage| self.charge(&location.home, inode, usage))
     }
 
     /// Whether history stays visible when a vault gets a new parent vault. From core version 8 it does, because
@@ -174,18 +174,18 @@ impl<T: Tables> Step<'_, '_, T> {
     /// item's history.
     fn visible_history(
         &self,
-        place: &Location,
+        location: &Location,
         before: &[Member],
         members: &[Member],
     ) -> Result<Vec<(PrincipalId, u64)>, OpError> {
         // Skip the owner: an owning group sees all history, which its members must not inherit.
-        let (mut visible, owner) = (Vec::new(), owner(self.tables, &place.home)?);
+        let (mut visible, owner) = (Vec::new(), owner(self.tables, &location.home)?);
         for Member { principal, .. } in members.iter().filter(|_| self.keeps_visible_history()) {
             let listed = before.binary_search_by_key(principal, |old| old.principal);
-            let joins = !listed.is_ok_and(|at| before[at].is_active(self.context.time));
+            let joins = !listed.is_ok_and(|index| before[index].is_active(self.context.time));
             if (joins || *principal == self.context.header.principal)
                 && Some(*principal) != owner
-                && let Some(reader) = reader(self.tables, *principal, place, self.context.time)?
+                && let Some(reader) = reader(self.tables, *principal, location, self.context.time)?
             {
                 visible.push((*principal, reader.since));
             }
@@ -195,9 +195,9 @@ impl<T: Tables> Step<'_, '_, T> {
 
     pub(super) fn rekey(&mut self, vault: &Change<InodeId, AccessLeaf>) -> Result<(), OpError> {
         let inode = &vault.key;
-        let place = self.permitted(locate_live(self.tables, inode, None)?, Role::Writer)?;
-        let previous = self.previous(inode, &place)?;
-        let Some(record) = previous.record.as_ref().filter(|_| place.vault() == inode) else {
+        let location = self.permitted(locate_live(self.tables, inode, None)?, Role::Writer)?;
+        let previous = self.previous(inode, &location)?;
+        let Some(record) = previous.record.as_ref().filter(|_| location.vault() == inode) else {
             return Err(invalid(Rule::NothingToRenew));
         };
         let (old, new) = (&record.row.leaf, &vault.leaf);
@@ -218,8 +218,8 @@ impl<T: Tables> Step<'_, '_, T> {
         if ids(&lists.groups) != ids(&previous.groups) {
             return Err(invalid(Rule::AccessRecord));
         }
-        let wanted = parent_of(self.tables, &place, new.restricted)?;
-        if new.parent.as_ref().map(|parent| (parent.vault, parent.epoch)) != wanted {
+        let expected_parent = parent_of(self.tables, &location, new.restricted)?;
+        if new.parent.as_ref().map(|parent| (parent.vault, parent.epoch)) != expected_parent {
             return Err(Rejection::AccessChanged.into());
         }
         self.check_epoch(new, &previous, true)?;
@@ -230,16 +230,16 @@ impl<T: Tables> Step<'_, '_, T> {
         } else {
             (previous.since, previous.inherits_since)
         };
-        self.put_access(vault, previous, &place, lists, since)
+        self.put_access(vault, previous, &location, lists, since)
     }
 
     /// Checks the entry of an item that is shared for the first time. The entry stops holding the item's key.
-    fn first_key(
+    fn check_first_share(
         &self,
         entry: &Change<EntryKey, EntryLeaf>,
         inode: &InodeId,
     ) -> Result<Former, OpError> {
-        let row = self.live_row(entry)?;
+        let row = self.load_live_entry(entry)?;
         let without_key = EntryLeaf { wrap: VAULT_ROOT_WRAP.to_vec(), ..row.leaf.clone() };
         if row.leaf.inode != *inode || entry.leaf != without_key {
             return Err(invalid(Rule::AccessRecord));
@@ -248,12 +248,12 @@ impl<T: Tables> Step<'_, '_, T> {
         if is_stale(self.tables, &entry.key, &row.leaf)? {
             return Err(Rejection::KeysStale.into());
         }
-        let above = locate_live(self.tables, &entry.key.directory, None)?;
-        self.key_at(&above)?;
+        let parent_location = locate_live(self.tables, &entry.key.directory, None)?;
+        self.writable_key_generation(&parent_location)?;
         Ok(Former::empty(row.leaf.key_generation()))
     }
 
-    pub(super) fn previous(&self, vault: &InodeId, place: &Location) -> Result<Former, OpError> {
+    pub(super) fn previous(&self, vault: &InodeId, location: &Location) -> Result<Former, OpError> {
         if let Some(row) = unshared_home(self.tables, vault)? {
             return Ok(Former { hash: Some(row.hash), ..Former::empty(row.leaf.epoch) });
         }
@@ -268,7 +268,7 @@ impl<T: Tables> Step<'_, '_, T> {
             parent: state.parent.map(|(vault, _)| vault),
             is_root_key_current: is_root_key_current(
                 self.tables,
-                place,
+                location,
                 &state,
                 self.context.time,
             )?,
@@ -352,13 +352,13 @@ impl<T: Tables> Step<'_, '_, T> {
     fn check_invariants(
         &self,
         new: &AccessLeaf,
-        place: &Location,
+        location: &Location,
         inode: &InodeId,
         lists: &Lists,
     ) -> Result<(), OpError> {
-        let (owner, members) = (owner(self.tables, &place.home)?, &lists.members);
+        let (owner, members) = (owner(self.tables, &location.home)?, &lists.members);
         let group = owner.map(|owner| group(self.tables, &owner)).transpose()?.flatten();
-        if group.is_some() && *inode == place.home {
+        if group.is_some() && *inode == location.home {
             check_group(new, lists)?;
         }
         // In a group's home, any member can be the admin, so that a folder can be limited to part of the group.
@@ -366,7 +366,7 @@ impl<T: Tables> Step<'_, '_, T> {
         let administers = |member: &Member| {
             may_be_owner(member) && member.role == Role::Admin && member.until.is_none()
         };
-        let is_valid = new.home == place.home
+        let is_valid = new.home == location.home
             && Some(new.owner) == owner
             && members.iter().any(administers)
             && new.path.len() <= SEALED_PATH_BYTES_MAX
@@ -388,7 +388,7 @@ impl<T: Tables> Step<'_, '_, T> {
         let allowed_gateway_custody =
             previous.record.as_ref().is_none_or(|it| it.row.leaf.gateway_custody);
         let must_check_custody = allowed_gateway_custody && !new.gateway_custody;
-        let known: BTreeMap<PrincipalId, &Member> =
+        let previous_members: BTreeMap<PrincipalId, &Member> =
             previous.members.iter().map(|member| (member.principal, member)).collect();
         for member in &lists.members {
             if self.context.core_version >= CORE_VERSION_PUBLIC && member.is_everybody() {
@@ -396,7 +396,7 @@ impl<T: Tables> Step<'_, '_, T> {
                 continue;
             }
             let is_listed_group = is_group(&lists.groups, member);
-            let is_known = known.get(&member.principal).is_some_and(|it| {
+            let is_known = previous_members.get(&member.principal).is_some_and(|it| {
                 it.identity == member.identity
                     && is_listed_group == is_group(&previous.groups, member)
             });
@@ -432,7 +432,7 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// The members who have rotated their keys, and may be listed under an earlier identity.
-    fn renewed_among(&self, members: &[Member]) -> Result<Vec<PrincipalId>, OpError> {
+    fn members_with_rotated_keys(&self, members: &[Member]) -> Result<Vec<PrincipalId>, OpError> {
         let mut renewed = Vec::new();
         for Member { principal, .. } in members {
             if self.tables.get(Table::Renewals, &renewal_key(principal, 0))?.is_some() {
@@ -485,7 +485,7 @@ impl<T: Tables> Step<'_, '_, T> {
         &mut self,
         vault: &Change<InodeId, AccessLeaf>,
         previous: Former,
-        place: &Location,
+        location: &Location,
         lists: Lists,
         (since, inherits_since): (u64, u64),
     ) -> Result<(), OpError> {
@@ -504,7 +504,7 @@ impl<T: Tables> Step<'_, '_, T> {
             record.replaced = Some(self.at);
             self.tables.put(Table::AccessRecords, key.as_hash().as_bytes(), encode(&record));
         }
-        let (key, renewed) = (row.hash, self.renewed_among(&members)?);
+        let (key, renewed) = (row.hash, self.members_with_rotated_keys(&members)?);
         self.tables.put(Table::VaultHashes, key.as_hash().as_bytes(), inode.as_bytes().to_vec());
         let state = VaultState {
             record: key,
@@ -527,10 +527,10 @@ impl<T: Tables> Step<'_, '_, T> {
         self.record_reduced_access(inode, leaf, &previous.members, &members)?;
         self.index_members(inode, &previous.members, &members)?;
         if leaf.restricted != previous.restricted {
-            let by = if leaf.restricted { 1 } else { -1 };
-            add_restricted(self.tables, Some(place), |count| count.saturating_add_signed(by))?;
+            let delta = if leaf.restricted { 1 } else { -1 };
+            add_restricted(self.tables, Some(location), |count| count.saturating_add_signed(delta))?;
         }
-        self.charge(&place.home, inode, Usage { bytes, inodes: 0, rows: 0 })
+        self.charge(&location.home, inode, Usage { bytes, inodes: 0, rows: 0 })
     }
 
     /// Rewrites the vault's rows in [`Table::Access`]. Continuing members keep their start time.

@@ -33,17 +33,17 @@ impl OpBuilder<'_> {
             2 => things().filter(|(_, item)| !directory(item.kind)).map(|(id, _)| id).collect(),
             _ => Vec::new(),
         };
-        let usual: Vec<InodeId> = things()
+        let valid_targets: Vec<InodeId> = things()
             .filter(|(id, item)| directory(item.kind) && self.is_own(id) && self.world.alive(*id))
             .map(|(id, _)| id)
             .collect();
-        choose(pick / 16, &wanted).or_else(|| choose(pick / 16, &usual)).expect("a home's root")
+        choose(pick / 16, &wanted).or_else(|| choose(pick / 16, &valid_targets)).expect("a home's root")
     }
 
     /// Picks a target file, usually a live one of the user's.
     pub(super) fn file(&self, pick: Pick) -> Option<InodeId> {
         let all: Vec<InodeId> = self.world.inodes.keys().copied().collect();
-        let usual: Vec<InodeId> = all
+        let valid_targets: Vec<InodeId> = all
             .iter()
             .copied()
             .filter(|id| {
@@ -53,7 +53,7 @@ impl OpBuilder<'_> {
             .collect();
         match pick % 12 {
             0 => choose(pick / 12, &all),
-            _ => choose(pick / 12, &usual).or_else(|| choose(pick / 12, &all)),
+            _ => choose(pick / 12, &valid_targets).or_else(|| choose(pick / 12, &all)),
         }
     }
 
@@ -71,14 +71,14 @@ impl OpBuilder<'_> {
 
     /// Picks a target entry, usually a live one of the user's.
     pub(super) fn live_name(&self, pick: Pick) -> Option<EntryKey> {
-        let usual = self.names(|key, leaf| {
+        let valid_targets = self.names(|key, leaf| {
             leaf.state == EntryState::Live
                 && self.is_own(&key.directory)
                 && self.world.alive(key.directory)
         });
         match pick % 12 {
             0 => choose(pick / 12, &self.names(|_, _| true)),
-            _ => choose(pick / 12, &usual),
+            _ => choose(pick / 12, &valid_targets),
         }
     }
 
@@ -256,8 +256,8 @@ impl OpBuilder<'_> {
                 if self.world.inodes.contains_key(&at.inode) {
                     Op::Commit { head, attrs: None }
                 } else {
-                    let at_name = key(self.directory(*directory), &name.to_string());
-                    let entry = self.entry(at_name, at.inode, Kind::File);
+                    let entry_key = key(self.directory(*directory), &name.to_string());
+                    let entry = self.entry(entry_key, at.inode, Kind::File);
                     let attrs = self.draft.attrs(at.inode, None, "taken up");
                     Op::Create { entry, attrs, head: Some(head) }
                 }

@@ -6,28 +6,28 @@ use super::*;
 #[test]
 fn first_registration_wins_name() {
     let mut fixture = Fixture::new();
-    let mut both: Vec<User> = ["one", "two"]
-        .map(|word| User {
+    let mut rivals: Vec<User> = ["one", "two"]
+        .map(|label| User {
             name: "carol".parse().unwrap(),
-            identity: Key::of(word),
-            principal: coffer_model::id::PrincipalId::from_bytes(crate::kit::id16(word)),
-            home: inode(word),
+            identity: Key::of(label),
+            principal: coffer_model::id::PrincipalId::from_bytes(crate::kit::id16(label)),
+            home: inode(label),
             ..User::unregistered("carol")
         })
         .into();
     let before = fixture.cluster.clone();
-    assert_eq!(applied(&register(&mut fixture, &mut both[0], |_, _| {})), 1);
-    let reply = register(&mut fixture, &mut both[1], |_, _| {});
+    assert_eq!(applied(&register(&mut fixture, &mut rivals[0], |_, _| {})), 1);
+    let reply = register(&mut fixture, &mut rivals[1], |_, _| {});
     check_rejected("second", &Rejection::NameTaken, &reply, 0);
-    let name = both[0].name.clone();
+    let name = rivals[0].name.clone();
     assert_eq!(fixture.cluster.user(&name).unwrap().leaf.home, inode("one"));
     // In the opposite order, the other registration wins.
     fixture.cluster = before;
-    assert_eq!(applied(&register(&mut fixture, &mut both[1], |_, _| {})), 1);
-    let reply = register(&mut fixture, &mut both[0], |_, _| {});
+    assert_eq!(applied(&register(&mut fixture, &mut rivals[1], |_, _| {})), 1);
+    let reply = register(&mut fixture, &mut rivals[0], |_, _| {});
     check_rejected("second", &Rejection::NameTaken, &reply, 0);
     // Registering again fails even with the same keys.
-    let reply = register(&mut fixture, &mut both[1], |_, _| {});
+    let reply = register(&mut fixture, &mut rivals[1], |_, _| {});
     check_rejected("again", &Rejection::NameTaken, &reply, 0);
 }
 
@@ -90,15 +90,15 @@ fn invalid_registrations_are_rejected() {
             attrs.expected = s.cluster.attrs(s.alice.home).map(|row| row.hash);
         }),
     ];
-    for (what, expected, corrupt) in rows {
+    for (case_name, expected, corrupt) in rows {
         let mut fixture = Fixture::new();
         let untouched = Fixture::new();
         let before = fixture.cluster.tables.clone();
         let mut carol = User::unregistered("carol");
         let reply = register(&mut fixture, &mut carol, |op, draft| corrupt(op, draft, &untouched));
-        check_rejected(what, &expected, &reply, 0);
+        check_rejected(case_name, &expected, &reply, 0);
         // A rejected registration is not logged, since anyone could otherwise fill the log.
-        assert_eq!(fixture.cluster.tables, before, "{what}: left a trace");
+        assert_eq!(fixture.cluster.tables, before, "{case_name}: left a trace");
     }
 }
 
@@ -115,21 +115,21 @@ fn registration_must_match_signing_key() {
             user_of(op).identity = s.alice.identity.public_key();
         }),
     ];
-    for (what, corrupt) in rows {
+    for (case_name, corrupt) in rows {
         let mut fixture = Fixture::new();
         let untouched = Fixture::new();
         let reply = register(&mut fixture, &mut User::unregistered("carol"), |op, _| {
             corrupt(op, &untouched)
         });
-        assert_eq!(reply, Reply::Refused(BundleRejection::Signature), "{what}");
+        assert_eq!(reply, Reply::Refused(BundleRejection::Signature), "{case_name}");
     }
     // Reusing a principal ID fails authentication with another key, and is a conflict with the same key.
     let mut fixture = Fixture::new();
-    let mut twin = User { principal: fixture.alice.principal, ..User::unregistered("carol") };
-    let reply = register(&mut fixture, &mut twin, |_, _| {});
+    let mut same_id_user = User { principal: fixture.alice.principal, ..User::unregistered("carol") };
+    let reply = register(&mut fixture, &mut same_id_user, |_, _| {});
     assert_eq!(reply, Reply::Refused(BundleRejection::Signature));
-    let mut twin = User { identity: fixture.alice.identity.clone(), ..twin };
-    let reply = register(&mut fixture, &mut twin, |_, _| {});
+    let mut same_id_user = User { identity: fixture.alice.identity.clone(), ..same_id_user };
+    let reply = register(&mut fixture, &mut same_id_user, |_, _| {});
     check_rejected("the same id", &Rejection::NameTaken, &reply, 0);
     // A bundle can only register its own author.
     let (mut carol, dave) = (User::unregistered("carol"), User::unregistered("dave"));
@@ -168,12 +168,12 @@ fn password_change_may_only_change_keys() {
             user.leaf.keyring = Hash::from_bytes([1; 32]);
         }),
     ];
-    for (what, expected, corrupt) in rows {
+    for (case_name, expected, corrupt) in rows {
         let mut fixture = Fixture::new();
         let before = objects(&fixture.cluster.tables);
         let reply = update(&mut fixture, corrupt);
-        check_rejected(what, &expected, &reply, 0);
-        assert_eq!(objects(&fixture.cluster.tables), before, "{what}: left a trace");
+        check_rejected(case_name, &expected, &reply, 0);
+        assert_eq!(objects(&fixture.cluster.tables), before, "{case_name}: left a trace");
     }
     let mut fixture = Fixture::new();
     assert_eq!(applied(&update(&mut fixture, |_| {})), 1);
@@ -214,7 +214,7 @@ fn invalid_sessions_are_rejected() {
         }),
         ("upside down", invalid(), |c, _| c.issued = c.expires.plus_ms(1)),
     ];
-    for (what, expected, corrupt) in certificates {
+    for (case_name, expected, corrupt) in certificates {
         let mut fixture = Fixture::new();
         let mut certificate = fixture.alice.certificate(&fixture.cluster, &Key::of("new"));
         corrupt(&mut certificate, &fixture);
@@ -222,7 +222,7 @@ fn invalid_sessions_are_rejected() {
         let certificate = certificate.sign(&fixture.alice.identity);
         let leaf = SessionLeaf { certificate, closed: false };
         let reply = open(&mut fixture, Change { key: hash, expected: None, leaf });
-        check_rejected(what, &expected, &reply, 0);
+        check_rejected(case_name, &expected, &reply, 0);
     }
     type CorruptChange = fn(&mut Change<CertificateHash, SessionLeaf>, &Fixture);
     let changes: Vec<(&str, Rejection, CorruptChange)> = vec![
@@ -240,7 +240,7 @@ fn invalid_sessions_are_rejected() {
             session.expected = s.cluster.session(s.alice.certificate).map(|row| row.hash);
         }),
     ];
-    for (what, expected, corrupt) in changes {
+    for (case_name, expected, corrupt) in changes {
         let mut fixture = Fixture::new();
         let certificate = fixture.alice.certificate(&fixture.cluster, &Key::of("new"));
         let key = certificate.hash();
@@ -249,7 +249,7 @@ fn invalid_sessions_are_rejected() {
         let mut session = Change { key, expected: None, leaf };
         corrupt(&mut session, &fixture);
         let reply = open(&mut fixture, session);
-        check_rejected(what, &expected, &reply, 0);
+        check_rejected(case_name, &expected, &reply, 0);
     }
 }
 

@@ -41,8 +41,8 @@ fn tampered_bundle_is_rejected() {
         }),
         ("trailing bytes on the header", malformed(), |s| s.bundle.header.push(0)),
     ];
-    for (what, expected, tamper) in rows {
-        check_bundle(what, &expected, |fixture| {
+    for (case_name, expected, tamper) in rows {
+        check_bundle(case_name, &expected, |fixture| {
             let mut submission = good(fixture);
             tamper(&mut submission);
             encode(&submission)
@@ -80,8 +80,8 @@ fn invalid_header_is_rejected() {
             header.author = Author::Identity;
         }),
     ];
-    for (what, expected, edit_header) in rows {
-        check_bundle(what, &expected, |fixture| encode(&fixture.signed(edit_header)));
+    for (case_name, expected, edit_header) in rows {
+        check_bundle(case_name, &expected, |fixture| encode(&fixture.signed(edit_header)));
     }
     // A session cannot sign ops that need the identity key, and the reverse.
     check_bundle("identity ops by a session", &BundleRejection::Session, |fixture| {
@@ -113,7 +113,7 @@ fn not_after_must_be_within_window() {
     let time = Fixture::new().cluster.time();
     let at = |ms: u64| LogTime::from_unix_ms(ms);
     let (now, latest) = (time.unix_ms(), time.unix_ms() + NOT_AFTER_MS_MAX);
-    for (not_after, good) in [
+    for (not_after, is_accepted) in [
         (0, false),
         (now - 1, false),
         (now, true),
@@ -124,7 +124,7 @@ fn not_after_must_be_within_window() {
         let mut fixture = Fixture::new();
         let submission = fixture.signed(|header, _| header.not_after = at(not_after));
         let reply = fixture.cluster.submit(&submission);
-        if good {
+        if is_accepted {
             assert_eq!(applied(&reply), 1);
         } else {
             assert_eq!(reply, Reply::Refused(BundleRejection::Expired(time)), "{not_after}");
@@ -134,7 +134,7 @@ fn not_after_must_be_within_window() {
 
 #[test]
 fn bundle_has_1_to_256_ops() {
-    for (count, good) in
+    for (count, is_accepted) in
         [(0, false), (1, true), (BUNDLE_OPS_MAX, true), (BUNDLE_OPS_MAX + 1, false)]
     {
         let mut fixture = Fixture::new();
@@ -145,8 +145,8 @@ fn bundle_has_1_to_256_ops() {
         }
         let reply = fixture.cluster.submit(&fixture.alice.sign(&fixture.cluster, &draft));
         match reply {
-            Reply::Bundle { .. } if good => assert_eq!(applied(&reply), count),
-            Reply::Refused(BundleRejection::Malformed(_)) if !good => {}
+            Reply::Bundle { .. } if is_accepted => assert_eq!(applied(&reply), count),
+            Reply::Refused(BundleRejection::Malformed(_)) if !is_accepted => {}
             other => panic!("{count} ops: {other:?}"),
         }
     }
@@ -154,7 +154,7 @@ fn bundle_has_1_to_256_ops() {
 
 #[test]
 fn submission_is_limited_to_4_mib() {
-    for (extra, good) in [(0, true), (1, false)] {
+    for (extra, is_accepted) in [(0, true), (1, false)] {
         let mut fixture = Fixture::new();
         let submission = fixture.signed(|_, _| {});
         let mut padded = submission.clone();
@@ -164,8 +164,8 @@ fn submission_is_limited_to_4_mib() {
         assert_eq!(encode(&padded).len(), SUBMISSION_BYTES_MAX + extra);
         let reply = fixture.cluster.submit(&padded);
         match reply {
-            Reply::Bundle { .. } if good => {}
-            Reply::Refused(BundleRejection::Malformed(_)) if !good => {}
+            Reply::Bundle { .. } if is_accepted => {}
+            Reply::Refused(BundleRejection::Malformed(_)) if !is_accepted => {}
             other => panic!("{extra}: {other:?}"),
         }
     }
@@ -250,17 +250,17 @@ fn retry_returns_original_result() {
     login.push(fixture.alice.login(&fixture.cluster, 1));
     let login = fixture.alice.by_identity(&fixture.cluster, &login);
     assert_eq!(applied(&fixture.cluster.submit(&login)), 1);
-    let mut later = fixture.alice.header(&fixture.cluster);
-    later.request = header.request;
+    let mut from_new_session = fixture.alice.header(&fixture.cluster);
+    from_new_session.request = header.request;
     let draft = fixture.valid_draft();
-    let later = submission(later.sign(&draft.ops, &fixture.alice.session), &draft);
-    assert_eq!(fixture.cluster.submit(&later), expected);
+    let from_new_session = submission(from_new_session.sign(&draft.ops, &fixture.alice.session), &draft);
+    assert_eq!(fixture.cluster.submit(&from_new_session), expected);
 
     // Request IDs are scoped per user.
-    let mut theirs = fixture.bob.header(&fixture.cluster);
-    theirs.request = header.request;
-    let theirs = submission(theirs.sign(&draft.ops, &fixture.bob.session), &draft);
-    let Reply::Bundle { outcomes, repeated: false, .. } = fixture.cluster.submit(&theirs) else {
+    let mut bobs_request = fixture.bob.header(&fixture.cluster);
+    bobs_request.request = header.request;
+    let bobs_request = submission(bobs_request.sign(&draft.ops, &fixture.bob.session), &draft);
+    let Reply::Bundle { outcomes, repeated: false, .. } = fixture.cluster.submit(&bobs_request) else {
         panic!("not Bob's own answer")
     };
     assert_eq!(outcomes, [Err(Rejection::Denied)]);

@@ -41,16 +41,16 @@ impl Random {
 
 impl World {
     fn tree_at(&self, at: u64) -> Tree {
-        let (mut tree, mut open) = (Tree::new(), vec![(Vec::new(), self.home)]);
-        let want = Want { attrs: true, head: true, ..Want::default() };
-        while let Some((path, directory)) = open.pop() {
+        let (mut tree, mut pending) = (Tree::new(), vec![(Vec::new(), self.home)]);
+        let fields = Want { attrs: true, head: true, ..Want::default() };
+        while let Some((path, directory)) = pending.pop() {
             let listed = query::list_at(
                 &self.cluster.tables,
                 self.alice.principal,
                 &directory,
                 None,
                 99,
-                &want,
+                &fields,
                 at,
             );
             // A directory that is being purged can be listed in its parent, but not opened.
@@ -62,7 +62,7 @@ impl World {
             {
                 let path = [&path[..], &[entry.key.tag]].concat();
                 if entry.head.is_none() {
-                    open.push((path.clone(), entry.inode));
+                    pending.push((path.clone(), entry.inode));
                 }
                 tree.insert(path, (entry.head.map(|head| head.hash), entry.attrs.unwrap().hash));
             }
@@ -84,15 +84,15 @@ impl World {
         let name = key(random.pick(&directories), random.pick(&["a", "b", "c"]));
         let (item, new) = (random.pick(inodes), inode(&self.cluster.revision().to_string()));
         let InodeState { kind, parent, .. } = state(&item).unwrap();
-        let own = parent.filter(|it| {
+        let live_entry = parent.filter(|it| {
             self.cluster.entry(it).is_some_and(|row| row.leaf.state == EntryState::Live)
         });
         let (mut draft, cluster) = (Draft::new(), &self.cluster);
-        match (random.below(14), own) {
+        match (random.below(14), live_entry) {
             (0, _) => draft.create_directory(cluster, name, new),
             (1..=2, _) => draft.create_file(cluster, name, new, &random.chunks(new)),
-            (3, Some(own)) => draft.remove(cluster, own, false),
-            (4, Some(own)) => draft.rename(cluster, own, name),
+            (3, Some(live_entry)) => draft.remove(cluster, live_entry, false),
+            (4, Some(live_entry)) => draft.rename(cluster, live_entry, name),
             (5, _) => draft.undelete(cluster, name, item, kind),
             (6..=7, _) => draft.set_attrs(cluster, item, &new.to_string()),
             _ if kind == Kind::File => draft.commit(cluster, item, &random.chunks(item)),
@@ -104,23 +104,23 @@ impl World {
 
     /// Checks that every visible past state matches its snapshot, and that the retained revisions after the last purge
     /// request are complete.
-    fn check_past(&self, past: &BTreeMap<u64, Tree>, purged: u64) {
+    fn check_past(&self, past: &BTreeMap<u64, Tree>, purge_revision: u64) {
         let now = self.cluster.time().unix_ms();
         let kept = (now - 99_000..now)
             .filter(|ms| ms % 5000 == 0 || ms % 1000 == 0 && *ms >= now - 12_000);
         let revision =
             |ms| query::revision_at(&self.cluster.tables, LogTime::from_unix_ms(ms)).unwrap();
-        let mut exact: Vec<u64> = kept.map(revision).collect();
-        exact.extend(revision(now - RETENTION)..self.cluster.revision());
-        for (at, then) in past {
+        let mut retained_revisions: Vec<u64> = kept.map(revision).collect();
+        retained_revisions.extend(revision(now - RETENTION)..self.cluster.revision());
+        for (at, snapshot) in past {
             let (shown, next) = (self.tree_at(*at), past.range(at + 1..).next());
-            if *at > purged
-                && exact.iter().any(|it| it >= at && next.is_none_or(|(next, _)| it < next))
+            if *at > purge_revision
+                && retained_revisions.iter().any(|it| it >= at && next.is_none_or(|(next, _)| it < next))
             {
-                assert_eq!(&shown, then, "revision {at}");
+                assert_eq!(&shown, snapshot, "revision {at}");
             }
             for (path, leaves) in shown {
-                assert_eq!(then[&path], leaves, "revision {at}");
+                assert_eq!(snapshot[&path], leaves, "revision {at}");
             }
         }
     }
@@ -137,14 +137,14 @@ fn pruning_keeps_retained_states_and_frees_rest() {
         world.cluster.apply_order(Decision::Retention { ms: RETENTION });
         world.cluster.apply_order(Decision::PurgeHold { ms: 700 });
         world.set_rule(world.home, RULE);
-        let (mut inodes, mut past, mut purged) = (vec![world.home], BTreeMap::new(), 0);
+        let (mut inodes, mut past, mut purge_revision) = (vec![world.home], BTreeMap::new(), 0);
         let (mut checker, mut scans) = (Checker::new(world.cluster.id), Vec::new());
         for step in 0..STEPS {
             world.cluster.tick_by(1 + random.below(500));
             world.change(&mut random, &mut inodes);
             past.insert(world.cluster.revision(), world.tree_at(world.cluster.revision()));
             if step == STEPS / 2 && seed % 2 == 0 {
-                purged = world.cluster.revision();
+                purge_revision = world.cluster.revision();
                 world.request(directory_target(world.home), ALL);
             }
             if scans.is_empty() {
@@ -156,17 +156,17 @@ fn pruning_keeps_retained_states_and_frees_rest() {
                 checker.check(&world.cluster.tables);
             }
             if step % 40 == 39 {
-                world.check_past(&past, purged);
+                world.check_past(&past, purge_revision);
             }
         }
         let before = world.rows(Table::Versions);
-        world.pass(20_000);
-        world.check_past(&past, purged);
+        world.advance_time(20_000);
+        world.check_past(&past, purge_revision);
         pruned += before - world.rows(Table::Versions);
 
         let present = world.tree_at(world.cluster.revision());
         world.request(directory_target(world.home), ALL);
-        world.pass(700);
+        world.advance_time(700);
         assert_eq!(world.tree_at(world.cluster.revision()), present, "seed {seed}");
         assert_eq!(world.rows(Table::Inodes), present.len() + 1, "seed {seed}");
         assert_eq!([Table::Versions, Table::Collections].map(|it| world.rows(it)), [0, 0]);
@@ -192,7 +192,7 @@ fn commit_during_collection_keeps_its_chunks() {
         let mut world =
             World { cluster: start.cluster.clone(), alice: start.alice.clone(), home: start.home };
         world.act(|draft, cluster| draft.commit(cluster, inode("a"), &content(0)));
-        world.settle();
+        world.run_due_purges();
         crate::invariants::check_no_garbage(&world.cluster.tables);
         start.cluster.system(SystemOp::Collect { inode: inode("a") });
         steps += 1;

@@ -31,7 +31,7 @@ impl World {
         world.act(|draft, it| draft.create_directory(it, key(home, "docs"), inode("docs")));
         world.create("f", 0);
         for number in 1..=3 {
-            world.pass(HOUR_MS);
+            world.advance_time(HOUR_MS);
             match editor {
                 Editor::Renames => {
                     world.create("new", number);
@@ -65,7 +65,7 @@ impl World {
     }
 
     /// The number of versions that remain of `f0` and `f1`, the document's two oldest inodes.
-    fn saves(&self) -> usize {
+    fn old_version_count(&self) -> usize {
         self.versions("f0") + self.versions("f1")
     }
 
@@ -90,11 +90,11 @@ fn saved_versions_survive_expiry_and_trash_purge() {
     for editor in EDITORS.into_iter().chain([Editor::KeepsBackup]) {
         for (version, kept) in [(10, 0), (11, 2)] {
             let mut expiring = World::with_saves(version, editor);
-            expiring.pass(2 * RETENTION_MS);
+            expiring.advance_time(2 * RETENTION_MS);
             let mut purged = World::with_saves(version, editor);
             purged.request(directory_target(purged.home), TRASH);
-            purged.pass(HOLD_MS);
-            assert_eq!([expiring.saves(), purged.saves()], [kept; 2], "{editor:?} {version}");
+            purged.advance_time(HOLD_MS);
+            assert_eq!([expiring.old_version_count(), purged.old_version_count()], [kept; 2], "{editor:?} {version}");
             assert_eq!(query::next_purge(&expiring.cluster.tables).unwrap(), None);
         }
     }
@@ -104,9 +104,9 @@ fn saved_versions_survive_expiry_and_trash_purge() {
 fn upgrade_protects_earlier_saved_versions() {
     let mut world = World::with_saves(10, Editor::Renames);
     world.cluster.system(SystemOp::CoreVersion { version: 11 });
-    world.pass(2 * RETENTION_MS);
+    world.advance_time(2 * RETENTION_MS);
     check_ignored("it is a version", &mut world.cluster, SystemOp::Purge { inode: inode("f0") });
-    assert_eq!(world.saves(), 2);
+    assert_eq!(world.old_version_count(), 2);
 }
 
 #[test]
@@ -125,8 +125,8 @@ fn version_purge_frees_predicted_size() {
         let used = |world: &World| query::usage(&world.cluster.tables, &world.home).unwrap().bytes;
         let expected = used(&world) - versions;
         world.request(target, VERSIONS);
-        world.pass(HOLD_MS);
-        assert_eq!((world.saves(), world.versions("f3"), used(&world)), (0, 1, expected));
+        world.advance_time(HOLD_MS);
+        assert_eq!((world.old_version_count(), world.versions("f3"), used(&world)), (0, 1, expected));
         assert!(has_gap(&world.cluster.tables, &docs, before - 8).unwrap(), "{editor:?}");
     }
 }
@@ -139,15 +139,15 @@ fn saved_versions_follow_renames_and_deletion() {
         world.rename("f", "g");
         world.create("new", 4);
         world.rename("new", "g");
-        world.pass(2 * RETENTION_MS);
-        assert_eq!((world.saves(), world.trash_rows(false)), (2, 0), "{editor:?}");
+        world.advance_time(2 * RETENTION_MS);
+        assert_eq!((world.old_version_count(), world.trash_rows(false)), (2, 0), "{editor:?}");
         world.remove("g");
         assert_eq!(world.trash_rows(false), world.trash_rows(true));
         assert_eq!(world.measure(&directory_target(inode("docs"))).0, 0);
-        world.pass(RETENTION_MS);
-        assert_eq!(world.saves(), 2, "{editor:?}");
-        world.pass(1);
-        assert_eq!((world.saves(), world.trash_rows(true)), (0, 0), "{editor:?}");
+        world.advance_time(RETENTION_MS);
+        assert_eq!(world.old_version_count(), 2, "{editor:?}");
+        world.advance_time(1);
+        assert_eq!((world.old_version_count(), world.trash_rows(true)), (0, 0), "{editor:?}");
         assert!(!needs_scan(&world.cluster.tables).unwrap());
     }
 }
@@ -159,11 +159,11 @@ fn saved_versions_are_purged_with_deleted_item() {
         let name = if directory { key(world.home, "docs") } else { key(inode("docs"), "f") };
         world.act(|draft, cluster| draft.remove(cluster, name, false));
         world.request(directory_target(world.home), VERSIONS);
-        world.pass(HOLD_MS);
-        assert_eq!(world.saves(), 2, "{editor:?}");
+        world.advance_time(HOLD_MS);
+        assert_eq!(world.old_version_count(), 2, "{editor:?}");
         world.request(directory_target(world.home), TRASH);
-        world.pass(HOLD_MS);
-        assert_eq!((world.saves(), world.trash_rows(true)), (0, 0), "{editor:?}");
+        world.advance_time(HOLD_MS);
+        assert_eq!((world.old_version_count(), world.trash_rows(true)), (0, 0), "{editor:?}");
     }
 }
 
@@ -173,10 +173,10 @@ fn rule_applies_to_saved_versions() {
     for editor in EDITORS {
         let mut world = World::with_saves(11, editor);
         world.set_rule(inode("docs"), "all:90d");
-        world.pass(89 * DAY_MS);
-        assert_eq!(world.saves(), 2, "{editor:?}");
-        world.pass(2 * DAY_MS);
-        assert_eq!((world.saves(), world.versions("f3")), (0, 1), "{editor:?}");
+        world.advance_time(89 * DAY_MS);
+        assert_eq!(world.old_version_count(), 2, "{editor:?}");
+        world.advance_time(2 * DAY_MS);
+        assert_eq!((world.old_version_count(), world.versions("f3")), (0, 1), "{editor:?}");
     }
 }
 
@@ -192,7 +192,7 @@ fn deleted_file_stays_trash_after_name_reuse() {
         |world| {
             world.rename("f", "old");
             world.create("f", 1);
-            world.pass(HOUR_MS);
+            world.advance_time(HOUR_MS);
             world.remove("old");
         },
         // The renamed file was edited, so it is not an editor's backup.
@@ -210,7 +210,7 @@ fn deleted_file_stays_trash_after_name_reuse() {
         world.create("f", 0);
         scenario(&mut world);
         assert_eq!(world.trash_rows(false), 1, "{number}");
-        world.pass(RETENTION_MS + 1);
+        world.advance_time(RETENTION_MS + 1);
         assert_eq!((world.versions("f0"), world.versions("f1")), (0, 1), "{number}");
     }
 }
@@ -231,8 +231,8 @@ fn name_reuse_during_hold_keeps_purge_scope() {
             } else {
                 world.create("f", 4);
             }
-            world.pass(HOLD_MS);
-            assert_eq!(world.saves(), kept, "{editor:?} {parts:?} {restores}");
+            world.advance_time(HOLD_MS);
+            assert_eq!(world.old_version_count(), kept, "{editor:?} {parts:?} {restores}");
         }
     }
 }
@@ -249,7 +249,7 @@ fn purge_finds_versions_of_purged_successors() {
         world.create("new", 6);
         world.rename("new", to);
         world.request(directory_target(world.home), VERSIONS);
-        world.pass(HOLD_MS);
+        world.advance_time(HOLD_MS);
         assert_eq!(world.trash_rows(true), 0, "{from} to {to}");
     }
 
@@ -263,6 +263,6 @@ fn purge_finds_versions_of_purged_successors() {
     world.remove("f");
     let docs = inode("docs");
     world.request(PurgeTarget { directory: docs, tag: Some(key(docs, "f").tag) }, TRASH);
-    world.pass(HOLD_MS);
+    world.advance_time(HOLD_MS);
     assert_eq!(world.trash_rows(true), 0);
 }

@@ -16,8 +16,8 @@ fn nested() -> (World, [InodeId; 4]) {
 }
 
 /// The result, or `None` if the query is denied.
-fn allowed<T>(answer: Result<T, QueryError>) -> Option<T> {
-    (!matches!(answer, Err(QueryError::Denied))).then(|| answer.unwrap())
+fn allowed<T>(result: Result<T, QueryError>) -> Option<T> {
+    (!matches!(result, Err(QueryError::Denied))).then(|| result.unwrap())
 }
 
 /// The inodes on a path, beginning with its root.

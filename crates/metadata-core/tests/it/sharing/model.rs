@@ -28,15 +28,15 @@ impl Model {
         let (mut at, mut role) = (node, None);
         loop {
             if let Some(list) = &self.nodes[at].list {
-                let most = self
+                let group_role = self
                     .team
                     .iter()
                     .find(|it| it.0 == person)
                     .map(|(_, is_admin)| if *is_admin { Role::Admin } else { Role::Writer });
                 let gives = |(listed, role, until): &(usize, Role, Option<LogTime>)| {
                     let is_unexpired = until.is_none_or(|until| until > now);
-                    match most {
-                        Some(most) if *listed == TEAM && is_unexpired => Some(*role.min(&most)),
+                    match group_role {
+                        Some(group_role) if *listed == TEAM && is_unexpired => Some(*role.min(&group_role)),
                         _ => (*listed == person && is_unexpired).then_some(*role),
                     }
                 };
@@ -140,15 +140,15 @@ impl Scenario {
         Self { world, model: Model { nodes: vec![root], team: Vec::new() }, known: BTreeMap::new() }
     }
 
-    fn pick(&self, pick: Pick, good: impl Fn(usize, &Node) -> bool) -> Option<usize> {
-        let good: Vec<usize> =
-            (0..self.model.nodes.len()).filter(|at| good(*at, &self.model.nodes[*at])).collect();
-        good.get(usize::from(pick) % good.len().max(1)).copied()
+    fn pick(&self, pick: Pick, eligible: impl Fn(usize, &Node) -> bool) -> Option<usize> {
+        let eligible: Vec<usize> =
+            (0..self.model.nodes.len()).filter(|at| eligible(*at, &self.model.nodes[*at])).collect();
+        eligible.get(usize::from(pick) % eligible.len().max(1)).copied()
     }
 
     fn step(&mut self, person: usize, action: &Action) {
         let now = self.world.cluster.time();
-        let (mut sealed, mut outcome, mut expected) = (Vec::new(), Ok(()), Ok(()));
+        let (mut written_nodes, mut outcome, mut expected) = (Vec::new(), Ok(()), Ok(()));
         let model = &self.model;
         let allowed = |node: usize, needed: Role| {
             if model.role(person, node, now) >= Some(needed) {
@@ -177,7 +177,7 @@ impl Scenario {
                 if outcome.is_ok() {
                     let parent = Some((at, *name));
                     self.model.nodes.push(Node { inode, parent, kind, is_live: true, list: None });
-                    sealed.push(at);
+                    written_nodes.push(at);
                 }
             }
             Action::Write(pick) | Action::SetAttrs(pick) => {
@@ -197,7 +197,7 @@ impl Scenario {
                     }
                     draft
                 });
-                sealed.push(at);
+                written_nodes.push(at);
             }
             Action::Move { node, directory, name } => {
                 let Some(at) = self.pick(*node, |at, _| at > 0 && model.is_live(at)) else {
@@ -226,7 +226,7 @@ impl Scenario {
                 );
                 if outcome.is_ok() {
                     self.model.nodes[at].parent = Some((to, *name));
-                    sealed.push(to);
+                    written_nodes.push(to);
                 }
             }
             Action::Remove(pick) => {
@@ -283,7 +283,7 @@ impl Scenario {
                 if outcome.is_ok() {
                     self.model.nodes[at].parent = Some((to, *name));
                     self.model.nodes[at].is_live = true;
-                    sealed.push(to);
+                    written_nodes.push(to);
                 }
             }
             Action::Share { node, others, ends, restricted } => {
@@ -319,7 +319,7 @@ impl Scenario {
         }
         assert_eq!(outcome, expected, "{} does {action:?}", USERS[person]);
         if outcome.is_ok() {
-            for at in sealed {
+            for at in written_nodes {
                 self.check_key_is_secret(at);
             }
         }

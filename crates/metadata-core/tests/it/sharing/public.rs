@@ -9,11 +9,11 @@ fn published(version: u32) -> (World, InodeId, InodeId) {
     let mut world = World::of_version(version);
     let (public, file) = (inode("public"), inode("file"));
     let home = world.home();
-    for (name, made, kind) in
+    for (name, new_inode, kind) in
         [(key(home, "public"), public, Kind::Directory), (key(public, "file"), file, Kind::File)]
     {
         let mut draft = Draft::new();
-        world.create(&mut draft, name, made, kind);
+        world.create(&mut draft, name, new_inode, kind);
         world.submit(ALICE, &draft, &[]).unwrap();
     }
     world.write_as(ALICE, file);

@@ -56,9 +56,9 @@ fn new_members_see_no_earlier_history() {
             .is_some()
     };
     assert_eq!((content(BOB), content(2)), (true, false));
-    let want = query::Want::default();
+    let fields = query::Want::default();
     let trash = |person: usize| {
-        query::trash(&tables(&world), world.principal_of(person), &folder, None, 9, &want, true)
+        query::trash(&tables(&world), world.principal_of(person), &folder, None, 9, &fields, true)
             .unwrap()
             .0
             .len()
@@ -89,7 +89,7 @@ fn moved_in_item_hides_its_history() {
     world.create(&mut draft, key(private, "letter"), letter, Kind::File);
     world.submit(ALICE, &draft, &[]).unwrap();
     world.write_as(ALICE, letter);
-    let then = world.cluster.revision();
+    let earlier_revision = world.cluster.revision();
     world.write_as(ALICE, letter);
     let mut draft = Draft::new();
     world.moved(&mut draft, from, to, true);
@@ -98,9 +98,9 @@ fn moved_in_item_hides_its_history() {
         let tables = &world.cluster.tables;
         let versions =
             query::versions(tables, world.principal_of(person), &letter, None, 9).unwrap().0.len();
-        let want = query::Want { head: true, ..query::Want::default() };
+        let fields = query::Want { head: true, ..query::Want::default() };
         let past =
-            query::list_at(tables, world.principal_of(person), &private, None, 9, &want, then);
+            query::list_at(tables, world.principal_of(person), &private, None, 9, &fields, earlier_revision);
         (versions, past.is_ok())
     };
     assert_eq!((seen(&world, ALICE), seen(&world, BOB)), ((3, true), (1, false)));
@@ -125,9 +125,9 @@ fn moved_in_item_hides_its_history() {
 #[test]
 fn past_expiry_requires_key_rotation() {
     let (mut world, folder, _) = shared_folder(Role::Writer);
-    let over = LogTime::from_unix_ms(world.cluster.time().unix_ms() - 1000);
+    let past_expiry = LogTime::from_unix_ms(world.cluster.time().unix_ms() - 1000);
     let mut draft = Draft::new();
-    world.share(&mut draft, folder, &[(1, Role::Writer, Some(over))], false);
+    world.share(&mut draft, folder, &[(1, Role::Writer, Some(past_expiry))], false);
     let Some(Op::Share { vault, .. }) = draft.ops.last_mut() else { panic!() };
     let previous = world.record(folder);
     (vault.leaf.epoch, vault.leaf.former_key) = (previous.epoch, None);
@@ -237,11 +237,11 @@ fn invalid_groups_are_rejected() {
     let (mut world, folder, _) = shared_folder(Role::Writer);
     let home = world.team.2;
     let alice = world.member(ALICE, Role::Admin, None);
-    let later = world.cluster.time().plus_ms(60_000);
+    let expiry = world.cluster.time().plus_ms(60_000);
     let lists = [
         vec![world.member(ALICE, Role::Writer, None)],
         vec![alice.clone(), world.member(BOB, Role::Reader, None)],
-        vec![alice.clone(), world.member(BOB, Role::Writer, Some(later))],
+        vec![alice.clone(), world.member(BOB, Role::Writer, Some(expiry))],
         vec![alice.clone(), world.member(TEAM, Role::Writer, None)],
     ];
     for mut members in lists {
@@ -255,10 +255,10 @@ fn invalid_groups_are_rejected() {
     }
 
     // Reject an access list that was built before the group's key was rotated.
-    let mut late = Draft::new();
-    world.share(&mut late, folder, &[(TEAM, Role::Writer, None)], false);
+    let mut stale_draft = Draft::new();
+    world.share(&mut stale_draft, folder, &[(TEAM, Role::Writer, None)], false);
     world.set_team(&[]);
-    assert_eq!(world.submit(ALICE, &late, &[folder]), Err(Rejection::AccessChanged));
+    assert_eq!(world.submit(ALICE, &stale_draft, &[folder]), Err(Rejection::AccessChanged));
     // Reject a group that is listed as if it were a user.
     let mut draft = Draft::new();
     world.share(&mut draft, folder, &[(TEAM, Role::Writer, None)], false);

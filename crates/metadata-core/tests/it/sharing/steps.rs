@@ -13,8 +13,8 @@ impl World {
         world
     }
 
-    fn step(&mut self, person: usize, places: &[InodeId], fill: impl Fn(&Self, &mut Draft)) {
-        let outcome = self.submit_with_rotation(person, places, |world| {
+    fn step(&mut self, person: usize, inodes: &[InodeId], fill: impl Fn(&Self, &mut Draft)) {
+        let outcome = self.submit_with_rotation(person, inodes, |world| {
             let mut draft = Draft::new();
             fill(world, &mut draft);
             draft
@@ -23,15 +23,15 @@ impl World {
     }
 
     pub(super) fn make(&mut self, directory: InodeId, name: &str, kind: Kind) -> InodeId {
-        let made = self.next_inode();
+        let new_inode = self.next_inode();
         self.step(ALICE, &[directory], |world, draft| {
-            world.create(draft, key(directory, name), made, kind)
+            world.create(draft, key(directory, name), new_inode, kind)
         });
-        made
+        new_inode
     }
 
     pub(super) fn set_list(&mut self, inode: InodeId, writers: &[usize], restricted: bool) {
-        let others: Vec<_> = writers.iter().map(|who| (*who, Role::Writer, None)).collect();
+        let others: Vec<_> = writers.iter().map(|person| (*person, Role::Writer, None)).collect();
         self.step(ALICE, &[inode], |world, draft| world.share(draft, inode, &others, restricted));
     }
 
@@ -44,7 +44,7 @@ impl World {
         restricted: bool,
     ) {
         let mut members: Vec<_> =
-            list.iter().map(|(who, role)| self.member(*who, *role, None)).collect();
+            list.iter().map(|(person, role)| self.member(*person, *role, None)).collect();
         members.sort_by_key(|member| member.principal);
         self.step(author, &[inode], |world, draft| {
             world.share(draft, inode, &[], restricted);
@@ -59,9 +59,9 @@ impl World {
     pub(super) fn relocate(&mut self, person: usize, inode: InodeId, into: InodeId) {
         let (from, to) = (self.state(inode).parent.unwrap(), key(into, &inode.to_string()));
         let vault = |directory| self.vaults(directory).first().map(|(vault, _)| *vault);
-        let crosses = vault(from.directory) != vault(into);
+        let crosses_vaults = vault(from.directory) != vault(into);
         self.step(person, &[from.directory, into, inode], |world, draft| {
-            world.moved(draft, from, to, crosses)
+            world.moved(draft, from, to, crosses_vaults)
         });
     }
 
