@@ -155,7 +155,7 @@ impl SignedBundle {
         if header.cluster != *cluster || header.suite != crate::SUITE {
             return Err(BundleRejection::Cluster);
         }
-        let malformed = |why: &str| BundleRejection::Malformed(why.to_owned());
+        let malformed = |reason: &str| BundleRejection::Malformed(reason.to_owned());
         if self.ops.is_empty() || self.ops.len() > BUNDLE_OPS_MAX {
             return Err(malformed("a bundle has 1 to 256 ops"));
         }

@@ -122,7 +122,7 @@ impl Contradiction {
 
 /// The result of comparing a member's verdict with a claim.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Opinion {
+pub enum CrossCheckResult {
     /// An independent member agrees.
     Confirms,
     /// The verdict proves nothing.
@@ -135,19 +135,19 @@ pub enum Opinion {
 /// the claim's request was sent, if its answer had to be current.
 pub fn judge(
     claim: &Claim,
-    by: &Statement,
+    verifier_statement: &Statement,
     verdict: &Verdict,
     sent_ms_ago: Option<u64>,
-) -> Opinion {
+) -> CrossCheckResult {
     use Contradiction as C;
     let claimed = &claim.signed.statement;
-    if by.unchecked_from.is_some() || by.head.timeline != claimed.head.timeline {
-        return Opinion::Abstains;
+    if verifier_statement.unchecked_from.is_some() || verifier_statement.head.timeline != claimed.head.timeline {
+        return CrossCheckResult::Abstains;
     }
     let is_stale =
         |ms: u64| sent_ms_ago.is_some_and(|ago| ms > ago.saturating_add(STALE_MARGIN_MS));
     let contradiction = match (&claim.subject, verdict) {
-        (Subject::Write, _) if claimed.logged.is_none() => return Opinion::Abstains,
+        (Subject::Write, _) if claimed.logged.is_none() => return CrossCheckResult::Abstains,
         (Subject::Write, Verdict::Absent) => Some(C::LostWrite),
         (_, Verdict::Absent) => Some(C::Shorter),
         (Subject::Write, Verdict::Write(logged)) => {
@@ -157,21 +157,21 @@ pub fn judge(
             (*root != claimed.head.root).then_some(C::Fork)
         }
         (Subject::Read { .. }, Verdict::Read { root, superseded_ms, answer }) => {
-            match answer.filter(|_| by.format == claimed.format) {
+            match answer.filter(|_| verifier_statement.format == claimed.format) {
                 _ if *root != claimed.head.root => Some(C::Fork),
                 Some(answer) if answer != claimed.answer => Some(C::Answer),
                 _ if is_stale(*superseded_ms) => Some(C::Stale),
                 Some(_) => None,
-                None => return Opinion::Abstains,
+                None => return CrossCheckResult::Abstains,
             }
         }
-        _ => return Opinion::Abstains,
+        _ => return CrossCheckResult::Abstains,
     };
     // A member cannot confirm its own claim, or one based on a snapshot that it supplied.
-    let is_independent = by.member != claimed.member && Some(by.member) != claimed.unchecked_from;
+    let is_independent = verifier_statement.member != claimed.member && Some(verifier_statement.member) != claimed.unchecked_from;
     match contradiction {
-        Some(contradiction) => Opinion::Contradicts(contradiction),
-        None if is_independent => Opinion::Confirms,
-        None => Opinion::Abstains,
+        Some(contradiction) => CrossCheckResult::Contradicts(contradiction),
+        None if is_independent => CrossCheckResult::Confirms,
+        None => CrossCheckResult::Abstains,
     }
 }

@@ -25,24 +25,24 @@ impl Checkpoint {
     }
 
     /// The note's text after the prefix that [`Domain::Checkpoint`] supplies.
-    fn rest(&self) -> String {
+    fn text_after_prefix(&self) -> String {
         let LogHead { timeline, size, root } = self.head;
         format!("{timeline}\n{size}\n{}\n", STANDARD.encode(root))
     }
 
     /// Signs the note's text.
     pub fn sign(&self, key: &impl Signer) -> Signature {
-        key.sign(Domain::Checkpoint, &self.cluster, self.rest().as_bytes())
+        key.sign(Domain::Checkpoint, &self.cluster, self.text_after_prefix().as_bytes())
     }
 
     /// Checks a signature on the note's text.
     pub fn verify(&self, key: &PublicKey, signature: &Signature) -> Result<(), BadSignature> {
-        key.verify(Domain::Checkpoint, &self.cluster, self.rest().as_bytes(), signature)
+        key.verify(Domain::Checkpoint, &self.cluster, self.text_after_prefix().as_bytes(), signature)
     }
 
     /// Formats the checkpoint and its signatures as a signed note.
     pub fn note(&self, signatures: &[(PublicKey, Signature)]) -> String {
-        let text = signed_bytes(Domain::Checkpoint, &self.cluster, self.rest().as_bytes());
+        let text = signed_bytes(Domain::Checkpoint, &self.cluster, self.text_after_prefix().as_bytes());
         let lines = signatures.iter().map(|(key, signature)| {
             let signature = [&self.key_id(key)[..], signature.as_bytes()].concat();
             format!("\u{2014} {} {}\n", self.origin(), STANDARD.encode(signature))
@@ -53,9 +53,9 @@ impl Checkpoint {
 
     /// A member's key in the form that `note.NewVerifier` reads.
     pub fn verifier_key(&self, key: &PublicKey) -> String {
-        let typed = [&[ED25519][..], key.as_bytes()].concat();
+        let type_and_key = [&[ED25519][..], key.as_bytes()].concat();
         let id = u32::from_be_bytes(self.key_id(key));
-        format!("{}+{id:08x}+{}", self.origin(), STANDARD.encode(typed))
+        format!("{}+{id:08x}+{}", self.origin(), STANDARD.encode(type_and_key))
     }
 
     fn key_id(&self, key: &PublicKey) -> [u8; 4] {
@@ -68,8 +68,8 @@ impl Checkpoint {
     }
 }
 
-/// The body of a `tlog-witness` request that advances a witness from the log size `old`.
-pub fn witness_request(old: u64, proof: &[TreeHash], note: &str) -> String {
+/// The body of a `tlog-witness` request that advances a witness from the log size `old_size`.
+pub fn witness_request(old_size: u64, proof: &[TreeHash], note: &str) -> String {
     let proof: String = proof.iter().map(|hash| STANDARD.encode(hash) + "\n").collect();
-    format!("old {old}\n{proof}\n{note}")
+    format!("old {old_size}\n{proof}\n{note}")
 }

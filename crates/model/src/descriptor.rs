@@ -209,8 +209,8 @@ impl SignedDescriptor {
         }
         let replaced = next.check_replacement(previous).map_err(DescriptorError::NotReplacement)?;
         if !previous.has_member_majority(cluster, replaced, &self.bytes, &self.signatures) {
-            let why = "it is not signed by a majority of the members";
-            return Err(DescriptorError::NotReplacement(why));
+            let reason = "it is not signed by a majority of the members";
+            return Err(DescriptorError::NotReplacement(reason));
         }
         Ok(replaced)
     }
@@ -378,18 +378,18 @@ impl Descriptor {
         if self.members.is_empty() {
             return Err("it has no members");
         }
-        let is_duplicate = |at: usize| {
-            let member = &self.members[at];
-            self.members[..at].iter().any(|it| it.id == member.id || it.address == member.address)
+        let is_duplicate = |index: usize| {
+            let member = &self.members[index];
+            self.members[..index].iter().any(|it| it.id == member.id || it.address == member.address)
         };
         if (0..self.members.len()).any(is_duplicate) {
             return Err("two members have the same ID or address");
         }
-        let is_duplicate = |at: usize| self.nodes[..at].iter().any(|it| it.id == self.nodes[at].id);
+        let is_duplicate = |index: usize| self.nodes[..index].iter().any(|it| it.id == self.nodes[index].id);
         if (0..self.nodes.len()).any(is_duplicate) {
             return Err("two storage nodes have the same ID");
         }
-        let key_changed = |own: Option<PublicKey>, key| own.is_some_and(|own| own != key);
+        let key_changed = |current_key: Option<PublicKey>, key| current_key.is_some_and(|current_key| current_key != key);
         if previous.members.iter().any(|it| key_changed(self.member_key(it.id), it.key))
             || previous.nodes.iter().any(|it| key_changed(self.node_key(it.id), it.key))
         {

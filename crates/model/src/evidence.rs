@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use borsh::{BorshDeserialize, BorshSerialize};
 
 use crate::answer::{Method, Request, SignedStatement, answer_hash, message_hash};
-use crate::check::{Check, Claim, Contradiction, Opinion, Verdict, judge};
+use crate::check::{Check, Claim, Contradiction, CrossCheckResult, Verdict, judge};
 use crate::descriptor::{DescriptorError, SignedDescriptor};
 use crate::encoding::{Malformed, decode, encode};
 use crate::id::{ClusterId, MemberId};
@@ -95,9 +95,9 @@ impl Evidence {
         let (mut confirming, mut contradicting) = (BTreeSet::new(), BTreeMap::new());
         for CheckReply { verdicts, signed, .. } in &self.replies {
             match verdicts.get(index).map(|verdict| judge(claim, signed, verdict, None)) {
-                Some(Opinion::Confirms) => _ = confirming.insert(signed.member),
-                Some(Opinion::Contradicts(kind)) => _ = contradicting.insert(signed.member, kind),
-                Some(Opinion::Abstains) | None => {}
+                Some(CrossCheckResult::Confirms) => _ = confirming.insert(signed.member),
+                Some(CrossCheckResult::Contradicts(kind)) => _ = contradicting.insert(signed.member, kind),
+                Some(CrossCheckResult::Abstains) | None => {}
             }
         }
         if contradicting.is_empty() {

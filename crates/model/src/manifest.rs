@@ -120,7 +120,7 @@ pub fn height(slots: u64) -> u32 {
 }
 
 /// The number of slots that one page of the given level covers (leaf pages are level 1).
-fn span(level: u32) -> u64 {
+fn slots_per_page(level: u32) -> u64 {
     FANOUT.pow(level)
 }
 
@@ -149,7 +149,7 @@ pub fn change(
     if !ascending || !in_range || changes.len() > CHANGES_MAX {
         return Err(ManifestError::Changes);
     }
-    let mut writer = Writer { pages, written: Vec::new(), positions: BTreeMap::new() };
+    let mut writer = PageWriter { pages, written: Vec::new(), positions: BTreeMap::new() };
     let (mut root, mut level) = (old, height(old_slots));
     let target = height(new_slots);
     if new_slots < old_slots {
@@ -162,7 +162,7 @@ pub fn change(
     while level < target {
         level += 1;
         if level > 1 {
-            root = root.map(|below| writer.write(&Page::Interior(vec![Some(below)])));
+            root = root.map(|child| writer.write(&Page::Interior(vec![Some(child)])));
         }
     }
     if !changes.is_empty() {
@@ -177,14 +177,14 @@ pub fn change(
     })
 }
 
-struct Writer<'a, P> {
+struct PageWriter<'a, P> {
     pages: &'a P,
     written: Vec<(Hash, Vec<u8>)>,
     /// Each page's index in `written`.
     positions: BTreeMap<Hash, usize>,
 }
 
-impl<P: Pages> Writer<'_, P> {
+impl<P: Pages> PageWriter<'_, P> {
     fn write(&mut self, page: &Page) -> Hash {
         let (hash, bytes) = page.seal();
         self.positions.entry(hash).or_insert_with(|| {
@@ -258,32 +258,32 @@ impl<P: Pages> Writer<'_, P> {
         Ok(self.children(node)?.first().copied().flatten())
     }
 
-    /// Truncates the subtree `node` to `keep` slots.
+    /// Truncates the subtree `node` to `slots_to_keep` slots.
     fn truncate_subtree(
         &mut self,
         node: Root,
         level: u32,
-        keep: u64,
+        slots_to_keep: u64,
     ) -> Result<Root, ManifestError> {
-        if node.is_none() || level == 0 || keep == 0 {
+        if node.is_none() || level == 0 || slots_to_keep == 0 {
             return Ok(None);
         }
-        if keep >= span(level) {
+        if slots_to_keep >= slots_per_page(level) {
             return Ok(node);
         }
         if level == 1 {
             let mut slots = self.slots(node)?;
-            slots.truncate(index(keep));
+            slots.truncate(index(slots_to_keep));
             return Ok(self.leaf(slots));
         }
-        let below = span(level - 1);
+        let child_span = slots_per_page(level - 1);
         let mut children = self.children(node)?;
-        children.truncate(index(keep.div_ceil(below)));
-        let cut_at = index(keep / below);
-        if !keep.is_multiple_of(below)
-            && let Some(child) = children.get(cut_at).copied()
+        children.truncate(index(slots_to_keep.div_ceil(child_span)));
+        let partial_child_index = index(slots_to_keep / child_span);
+        if !slots_to_keep.is_multiple_of(child_span)
+            && let Some(child) = children.get(partial_child_index).copied()
         {
-            children[cut_at] = self.truncate_subtree(child, level - 1, keep % below)?;
+            children[partial_child_index] = self.truncate_subtree(child, level - 1, slots_to_keep % child_span)?;
         }
         Ok(self.interior(children))
     }
@@ -299,28 +299,28 @@ impl<P: Pages> Writer<'_, P> {
         if level <= 1 {
             let mut slots = self.slots(node)?;
             for (slot, content) in changes {
-                let at = index(slot - start);
-                if slots.len() <= at {
-                    slots.resize(at + 1, Slot::Hole);
+                let position = index(slot - start);
+                if slots.len() <= position {
+                    slots.resize(position + 1, Slot::Hole);
                 }
-                slots[at] = *content;
+                slots[position] = *content;
             }
             return Ok(self.leaf(slots));
         }
-        let below = span(level - 1);
+        let child_span = slots_per_page(level - 1);
         let mut children = self.children(node)?;
         let mut rest = changes;
         while let Some((slot, _)) = rest.first() {
-            let at = (slot - start) / below;
-            let end = start + (at + 1) * below;
-            let (here, later) = rest.split_at(rest.partition_point(|(slot, _)| *slot < end));
-            let at_index = index(at);
-            if children.len() <= at_index {
-                children.resize(at_index + 1, None);
+            let position = (slot - start) / child_span;
+            let end = start + (position + 1) * child_span;
+            let (child_changes, remaining_changes) = rest.split_at(rest.partition_point(|(slot, _)| *slot < end));
+            let child_index = index(position);
+            if children.len() <= child_index {
+                children.resize(child_index + 1, None);
             }
-            children[at_index] =
-                self.put(children[at_index], level - 1, start + at * below, here)?;
-            rest = later;
+            children[child_index] =
+                self.put(children[child_index], level - 1, start + position * child_span, child_changes)?;
+            rest = remaining_changes;
         }
         Ok(self.interior(children))
     }
@@ -368,7 +368,7 @@ fn read_subtree(
     found: &mut Vec<(u64, SlotChunk)>,
 ) -> Result<(), ManifestError> {
     let Some(hash) = node else { return Ok(()) };
-    if level == 0 || from >= to || start >= to || start + span(level) <= from {
+    if level == 0 || from >= to || start >= to || start + slots_per_page(level) <= from {
         return Ok(());
     }
     match visit(&hash)? {
@@ -380,9 +380,9 @@ fn read_subtree(
             }
         }
         Page::Interior(children) if level > 1 => {
-            let below = span(level - 1);
-            for (child, at) in children.into_iter().zip(0u64..) {
-                read_subtree(visit, child, level - 1, start + at * below, from, to, found)?;
+            let child_span = slots_per_page(level - 1);
+            for (child, position) in children.into_iter().zip(0u64..) {
+                read_subtree(visit, child, level - 1, start + position * child_span, from, to, found)?;
             }
         }
         _ => return Err(ManifestError::Misplaced(hash)),

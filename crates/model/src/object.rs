@@ -110,7 +110,7 @@ pub struct EntryLeaf {
 /// The placeholder wrap in the entry of a vault root, whose key is in its access record.
 pub const VAULT_ROOT_WRAP: [u8; 1] = [0];
 /// Size of the generation prefix in a wrapped key. Generation 1 has no prefix.
-const KEY_NUMBER_BYTES: usize = 4;
+const GENERATION_PREFIX_BYTES: usize = 4;
 
 impl EntryLeaf {
     pub fn is_vault_root(&self) -> bool {
@@ -125,9 +125,9 @@ impl EntryLeaf {
 
 /// Splits a wrap into the key's generation and ciphertext. Generation 1 has no prefix.
 pub fn key_in_wrap(wrap: &[u8]) -> (u32, &[u8]) {
-    let is_numbered = WRAP_BYTES.iter().any(|bytes| wrap.len() == bytes + KEY_NUMBER_BYTES);
-    match wrap.split_first_chunk::<KEY_NUMBER_BYTES>() {
-        Some((number, sealed)) if is_numbered => (u32::from_le_bytes(*number), sealed),
+    let has_generation_prefix = WRAP_BYTES.iter().any(|bytes| wrap.len() == bytes + GENERATION_PREFIX_BYTES);
+    match wrap.split_first_chunk::<GENERATION_PREFIX_BYTES>() {
+        Some((number, sealed)) if has_generation_prefix => (u32::from_le_bytes(*number), sealed),
         _ => (1, wrap),
     }
 }
@@ -205,8 +205,8 @@ pub struct VaultLeaf {
 
 impl VaultLeaf {
     pub fn role_of(&self, principal: PrincipalId) -> Option<Role> {
-        let at = self.members.binary_search_by_key(&principal, |member| member.principal).ok()?;
-        self.members.get(at).map(|member| member.role)
+        let index = self.members.binary_search_by_key(&principal, |member| member.principal).ok()?;
+        self.members.get(index).map(|member| member.role)
     }
 }
 

@@ -20,7 +20,7 @@ use crate::signing::{Domain, PublicKey, Signature, Signer};
 
 const MAGIC: &[u8; 8] = b"COFFERPR";
 const VERSION: u16 = 1;
-const HEAD_BYTES: usize = MAGIC.len() + 2;
+const HEADER_BYTES: usize = MAGIC.len() + 2;
 /// Maximum file size: enough for a fully signed descriptor of several thousand nodes.
 pub const PROPOSAL_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of signatures. Members enforce the same limit.
@@ -171,13 +171,13 @@ impl Proposal {
             return Err(ProposalError::NotAProposal("unrecognised file header"));
         }
         let version =
-            bytes.get(MAGIC.len()..HEAD_BYTES).and_then(|version| version.try_into().ok());
+            bytes.get(MAGIC.len()..HEADER_BYTES).and_then(|version| version.try_into().ok());
         let version = version.ok_or(ProposalError::NotAProposal("the file is truncated"))?;
         let version = u16::from_le_bytes(version);
         if version != VERSION {
             return Err(ProposalError::UnknownVersion(version));
         }
-        let proposal: Self = decode("proposal", &bytes[HEAD_BYTES..])?;
+        let proposal: Self = decode("proposal", &bytes[HEADER_BYTES..])?;
         if proposal.signatures.len() > SIGNATURES_MAX {
             return Err(ProposalError::TooManySignatures);
         }

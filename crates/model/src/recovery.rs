@@ -66,5 +66,5 @@ impl Recovery {
 pub fn restore_code(cluster: &ClusterId, member: &Member, recovery: &Recovery) -> String {
     let hash = Hash::of("coffer/v1/restore-code", &encode(&(cluster, member, recovery.nonce())))
         .to_string();
-    [0, 4, 8, 12, 16, 20].map(|at| &hash[at..at + 4]).join("-")
+    [0, 4, 8, 12, 16, 20].map(|offset| &hash[offset..offset + 4]).join("-")
 }

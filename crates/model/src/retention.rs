@@ -92,17 +92,17 @@ impl FromStr for RetentionRule {
     }
 }
 
-fn parse_ms(text: &str, words: &[(&str, u64)]) -> Option<u64> {
+fn parse_ms(text: &str, keywords: &[(&str, u64)]) -> Option<u64> {
     let text = text.trim();
     let find = |names: &[(&str, u64)], text: &str| Some(names.iter().find(|it| it.0 == text)?.1);
-    find(words, text).or_else(|| {
+    find(keywords, text).or_else(|| {
         let (number, unit) = text.split_at(text.find(|it: char| !it.is_ascii_digit())?);
         number.parse::<u64>().ok()?.checked_mul(find(&UNITS, unit.trim())?)
     })
 }
 
-fn ms_text(ms: u64, words: &[(&str, u64)]) -> String {
-    if let Some((word, _)) = words.iter().find(|(_, value)| *value == ms) {
+fn ms_text(ms: u64, keywords: &[(&str, u64)]) -> String {
+    if let Some((word, _)) = keywords.iter().find(|(_, value)| *value == ms) {
         return (*word).to_owned();
     }
     let (unit, size) = UNITS.into_iter().find(|it| ms.is_multiple_of(it.1)).unwrap_or(("ms", 1));
@@ -151,15 +151,15 @@ mod tests {
 
     #[test]
     fn rule_parsing_normalises_input() {
-        for (typed, shown) in [
+        for (input, normalised) in [
             ("none", "none"),
             (" All:90d, Daily : 1y ,weekly:FOREVER\r\n", "all:90d,daily:1y,weekly:forever"),
             ("24h:14 d,6h:36h", "daily:2w,6h:36h"),
         ] {
-            assert_eq!(typed.parse::<RetentionRule>().unwrap().to_string(), shown);
+            assert_eq!(input.parse::<RetentionRule>().unwrap().to_string(), normalised);
         }
         let too_many = ["all:1d"; STEPS_MAX + 1].join(",");
-        for wrong in [
+        for invalid in [
             "",
             "daily",
             "daily:",
@@ -172,7 +172,7 @@ mod tests {
             "all:99999999999999y",
             &too_many,
         ] {
-            assert_eq!(wrong.parse::<RetentionRule>(), Err(InvalidRule), "{wrong}");
+            assert_eq!(invalid.parse::<RetentionRule>(), Err(InvalidRule), "{invalid}");
         }
     }
 

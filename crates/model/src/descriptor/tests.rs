@@ -118,9 +118,9 @@ fn token_and_majority_replace_volume() {
     assert_eq!(check(&member_replaced(), &signers), Ok(Link::Replacement(replaced_member)));
     let bytes = encode(&signed(&member_replaced(), &signers));
     assert_eq!(previous().follow(&CLUSTER, [bytes]), Ok(member_replaced()));
-    let administered =
+    let signed_by_administrator =
         SignedDescriptor::next(&CLUSTER, &node_replaced(), &[&administrator() as &dyn Signer]);
-    let (_, link) = administered.verify_link(&CLUSTER, &previous()).unwrap();
+    let (_, link) = signed_by_administrator.verify_link(&CLUSTER, &previous()).unwrap();
     assert_eq!(link, Link::Administrators);
 }
 
@@ -161,11 +161,11 @@ fn replacement_with_other_changes_is_rejected() {
         ("the number", |next| next.number += 1),
         ("the one before", |next| next.previous = None),
     ];
-    for (what, change) in rows {
+    for (case, change) in rows {
         let mut next = node_replaced();
         change(&mut next);
         let found = check(&next, &[token(), member(0), member(1), member(2)]);
-        assert!(matches!(found, Err(DescriptorError::NotReplacement(_))), "{what}: {found:?}");
+        assert!(matches!(found, Err(DescriptorError::NotReplacement(_))), "{case}: {found:?}");
     }
     let rows: [(&str, Change); 3] = [
         ("two members", |next| {
@@ -175,11 +175,11 @@ fn replacement_with_other_changes_is_rejected() {
         ("the address", |next| next.members[1].address = "elsewhere:7400".to_owned()),
         ("another member's id", |next| next.members[1].id = member_id(0)),
     ];
-    for (what, change) in rows {
+    for (case, change) in rows {
         let mut next = member_replaced();
         change(&mut next);
         let found = check(&next, &[token(), member(0), member(1), member(2)]);
-        assert!(matches!(found, Err(DescriptorError::NotReplacement(_))), "{what}: {found:?}");
+        assert!(matches!(found, Err(DescriptorError::NotReplacement(_))), "{case}: {found:?}");
     }
     let unchanged = previous().successor().unwrap();
     let found = check(&unchanged, &[token(), member(0), member(2)]);
@@ -188,36 +188,36 @@ fn replacement_with_other_changes_is_rejected() {
 
 #[test]
 fn replacement_requires_token_and_majority() {
-    let majority =
+    let no_majority_error =
         Err(DescriptorError::NotReplacement("it is not signed by a majority of the members"));
-    let unsigned = Err(DescriptorError::Signature);
+    let signature_error = Err(DescriptorError::Signature);
     let next = member_replaced();
-    assert_eq!(check(&next, &[token()]), majority);
-    assert_eq!(check(&next, &[token(), member(0)]), majority, "one of three");
-    assert_eq!(check(&next, &[token(), member(0), member(0)]), majority, "the same twice");
-    assert_eq!(check(&next, &[token(), member(0), member(1)]), majority, "with the lost one");
-    assert_eq!(check(&next, &[token(), member(0), new_server()]), majority, "with the new one");
-    assert_eq!(check(&next, &[token(), member(0), node(0)]), majority, "with a node");
-    assert_eq!(check(&next, &[member(0), member(1), member(2)]), unsigned, "without the token");
+    assert_eq!(check(&next, &[token()]), no_majority_error);
+    assert_eq!(check(&next, &[token(), member(0)]), no_majority_error, "one of three");
+    assert_eq!(check(&next, &[token(), member(0), member(0)]), no_majority_error, "the same twice");
+    assert_eq!(check(&next, &[token(), member(0), member(1)]), no_majority_error, "with the lost one");
+    assert_eq!(check(&next, &[token(), member(0), new_server()]), no_majority_error, "with the new one");
+    assert_eq!(check(&next, &[token(), member(0), node(0)]), no_majority_error, "with a node");
+    assert_eq!(check(&next, &[member(0), member(1), member(2)]), signature_error, "without the token");
     let signers = [Key::new(0x40), member(0), member(1), member(2)];
-    assert_eq!(check(&next, &signers), unsigned, "the token of another cluster");
-    assert_eq!(check(&next, &[administrator(), member(0), member(2)]), unsigned);
+    assert_eq!(check(&next, &signers), signature_error, "the token of another cluster");
+    assert_eq!(check(&next, &[administrator(), member(0), member(2)]), signature_error);
 
     // Signatures over other bytes, or for another domain or cluster, are ignored.
     let good = signed(&next, &[token(), member(0), member(2)]);
-    let other = SignedDescriptor { bytes: encode(&node_replaced()), ..good.clone() };
-    assert_eq!(other.verify_next(&CLUSTER, &previous()), Err(DescriptorError::Signature));
+    let other_bytes = SignedDescriptor { bytes: encode(&node_replaced()), ..good.clone() };
+    assert_eq!(other_bytes.verify_next(&CLUSTER, &previous()), Err(DescriptorError::Signature));
     let other_cluster = ClusterId::from_bytes([8; 32]);
     assert_eq!(good.verify_next(&other_cluster, &previous()), Err(DescriptorError::Signature));
-    let mut purpose = good.clone();
-    for (at, key) in [token(), member(0), member(2)].iter().enumerate() {
-        purpose.signatures[at].1 = key.sign(Domain::Descriptor, &CLUSTER, &good.bytes);
+    let mut wrong_domain = good.clone();
+    for (index, key) in [token(), member(0), member(2)].iter().enumerate() {
+        wrong_domain.signatures[index].1 = key.sign(Domain::Descriptor, &CLUSTER, &good.bytes);
     }
-    assert_eq!(purpose.verify_next(&CLUSTER, &previous()), Err(DescriptorError::Signature));
+    assert_eq!(wrong_domain.verify_next(&CLUSTER, &previous()), Err(DescriptorError::Signature));
 
-    let without = Descriptor { replacement: None, ..previous() };
-    let next = Descriptor { previous: Some(without.hash()), replacement: None, ..next };
-    let found = signed(&next, &[token(), member(0), member(2)]).verify_next(&CLUSTER, &without);
+    let without_policy = Descriptor { replacement: None, ..previous() };
+    let next = Descriptor { previous: Some(without_policy.hash()), replacement: None, ..next };
+    let found = signed(&next, &[token(), member(0), member(2)]).verify_next(&CLUSTER, &without_policy);
     assert_eq!(found, Err(DescriptorError::Signature), "no policy");
 }
 
@@ -243,17 +243,17 @@ fn layout_accepts_only_authorised_replacements() {
     let keys = [administrator().public_key()];
     let pair = (ids[1], NEW_NODE);
     let second = Layout::with_replaced(&first, pair.0, pair.1).unwrap().unwrap();
-    let found = Layout::verify_replaced(&second, &CLUSTER, &keys, &[pair]).unwrap();
-    assert_eq!((found.version(), found.nodes()[1]), (6, NEW_NODE));
-    assert!(found.partitions().all(|partition| {
+    let verified = Layout::verify_replaced(&second, &CLUSTER, &keys, &[pair]).unwrap();
+    assert_eq!((verified.version(), verified.nodes()[1]), (6, NEW_NODE));
+    assert!(verified.partitions().all(|partition| {
         let renamed = layout.holders(partition).map(|id| if id == ids[1] { NEW_NODE } else { id });
-        renamed.eq(found.holders(partition))
+        renamed.eq(verified.holders(partition))
     }));
-    assert_eq!(Layout::decode_trusted(&second), Ok(found));
+    assert_eq!(Layout::decode_trusted(&second), Ok(verified));
 
     // No descriptor authorises this replacement.
-    for known in [&[][..], &[(ids[1], ids[3])], &[(ids[0], NEW_NODE)]] {
-        let result = Layout::verify_replaced(&second, &CLUSTER, &keys, known);
+    for authorised in [&[][..], &[(ids[1], ids[3])], &[(ids[0], NEW_NODE)]] {
+        let result = Layout::verify_replaced(&second, &CLUSTER, &keys, authorised);
         assert_eq!(result, Err(LayoutError::NotReplaced(ids[1])));
     }
     assert!(Layout::verify(&second, &CLUSTER, &keys).is_err());
@@ -262,20 +262,20 @@ fn layout_accepts_only_authorised_replacements() {
     assert_eq!(result, Err(LayoutError::Signature));
 
     // The replacement node is replaced in turn.
-    let other = NodeId::from_bytes([0x78; 16]);
-    let third = Layout::with_replaced(&second, NEW_NODE, other).unwrap().unwrap();
-    let known = [pair, (NEW_NODE, other)];
-    let found = Layout::verify_replaced(&third, &CLUSTER, &keys, &known).unwrap();
-    assert_eq!((found.version(), found.nodes()[1]), (7, other));
+    let second_replacement = NodeId::from_bytes([0x78; 16]);
+    let third = Layout::with_replaced(&second, NEW_NODE, second_replacement).unwrap().unwrap();
+    let authorised = [pair, (NEW_NODE, second_replacement)];
+    let verified = Layout::verify_replaced(&third, &CLUSTER, &keys, &authorised).unwrap();
+    assert_eq!((verified.version(), verified.nodes()[1]), (7, second_replacement));
     assert!(Layout::is_signed_by(&third, &CLUSTER, &keys));
 
     // The lost node must be in the layout, and the new one must not.
     assert_eq!(Layout::with_replaced(&third, ids[1], NEW_NODE), Ok(None));
-    assert!(Layout::with_replaced(&third, ids[0], other).is_err());
+    assert!(Layout::with_replaced(&third, ids[0], second_replacement).is_err());
     let damaged = [&first[..], &encode(&Vec::<(NodeId, NodeId)>::new())].concat();
     assert!(Layout::decode_trusted(&damaged).is_err(), "an empty list");
-    let twice = [&first[..], &encode(&vec![pair, pair])].concat();
-    assert!(Layout::decode_trusted(&twice).is_err());
+    let duplicate_pair = [&first[..], &encode(&vec![pair, pair])].concat();
+    assert!(Layout::decode_trusted(&duplicate_pair).is_err());
 }
 
 #[test]
@@ -309,7 +309,7 @@ fn each_administrator_counts_once() {
         ("nobody where none is wanted", &[first], 0, &[], false),
         ("more than there are", &[first, second], 255, &[first, second], false),
     ];
-    for (what, administrators, quorum, signers, expected) in rows {
+    for (case, administrators, quorum, signers, expected) in rows {
         let keys = administrators.iter().map(|key| key.public_key()).collect();
         let descriptor = Descriptor { administrators: keys, quorum: *quorum, ..previous() };
         let sign = |domain| -> Vec<_> {
@@ -318,7 +318,7 @@ fn each_administrator_counts_once() {
         };
         let approves =
             |signatures: &[_]| descriptor.approves(Domain::Order, &CLUSTER, BYTES, signatures);
-        assert_eq!(approves(&sign(Domain::Order)), *expected, "{what}");
-        assert!(!approves(&sign(Domain::Layout)), "{what}: for another purpose");
+        assert_eq!(approves(&sign(Domain::Order)), *expected, "{case}");
+        assert!(!approves(&sign(Domain::Layout)), "{case}: for another purpose");
     }
 }

@@ -26,11 +26,11 @@ struct ModelledManifest {
 impl ModelledManifest {
     fn change(&mut self, length: u64, changes: &[(u64, Slot)]) -> usize {
         let old = self.slots.len() as u64;
-        let changed = change(&self.pages, self.root, old, length, changes).unwrap();
-        let written = changed.pages.iter().map(|(_, bytes)| bytes.len()).sum();
-        assert!(changed.pages.iter().all(|(_, bytes)| bytes.len() <= PAGE_BYTES_MAX));
-        self.pages.extend(changed.pages);
-        self.root = changed.root;
+        let update = change(&self.pages, self.root, old, length, changes).unwrap();
+        let written = update.pages.iter().map(|(_, bytes)| bytes.len()).sum();
+        assert!(update.pages.iter().all(|(_, bytes)| bytes.len() <= PAGE_BYTES_MAX));
+        self.pages.extend(update.pages);
+        self.root = update.root;
         self.slots.resize(length as usize, Slot::Hole);
         for (slot, content) in changes {
             self.slots[*slot as usize] = *content;
@@ -50,14 +50,14 @@ impl ModelledManifest {
             .collect();
         assert_eq!(read, expected);
         // The root depends only on the slots, not on the history of changes.
-        let all: Vec<(u64, Slot)> = (0..).zip(self.slots.iter().copied()).collect();
-        let mut fresh = ModelledManifest::default();
-        let mut done = 0;
-        for part in all.chunks(CHANGES_MAX) {
-            done += part.len() as u64;
-            fresh.change(done, part);
+        let all_slots: Vec<(u64, Slot)> = (0..).zip(self.slots.iter().copied()).collect();
+        let mut rebuilt = ModelledManifest::default();
+        let mut slot_count = 0;
+        for part in all_slots.chunks(CHANGES_MAX) {
+            slot_count += part.len() as u64;
+            rebuilt.change(slot_count, part);
         }
-        assert_eq!(fresh.root, self.root);
+        assert_eq!(rebuilt.root, self.root);
     }
 }
 
@@ -84,8 +84,8 @@ proptest! {
     #[test]
     fn range_returns_its_slots(from in 0u64..5000, count in 0u64..300) {
         let mut manifest = ModelledManifest::default();
-        let all: Vec<(u64, Slot)> = (0..5000).map(|slot| (slot, chunk(slot))).collect();
-        manifest.change(5000, &all);
+        let all_slots: Vec<(u64, Slot)> = (0..5000).map(|slot| (slot, chunk(slot))).collect();
+        manifest.change(5000, &all_slots);
         let part = read(&manifest.pages, manifest.root, 5000, from, from + count).unwrap();
         let slots: Vec<u64> = part.iter().map(|(slot, _)| *slot).collect();
         prop_assert_eq!(slots, (from..(from + count).min(5000)).collect::<Vec<_>>());
@@ -100,8 +100,8 @@ proptest! {
 #[test]
 fn slot_change_writes_one_page_per_level() {
     let mut manifest = ModelledManifest::default();
-    let all: Vec<(u64, Slot)> = (0..8192).map(|slot| (slot, chunk(slot))).collect();
-    manifest.change(8192, &all);
+    let all_slots: Vec<(u64, Slot)> = (0..8192).map(|slot| (slot, chunk(slot))).collect();
+    manifest.change(8192, &all_slots);
     let written = manifest.change(8192, &[(4096, chunk(1))]);
     assert!(written <= 3 * PAGE_BYTES_MAX, "{written} bytes of pages");
     manifest.check();
@@ -122,33 +122,33 @@ fn unordered_or_out_of_range_changes_are_rejected() {
 #[test]
 fn identical_pages_are_deduplicated() {
     let repeating: Vec<(u64, Slot)> = (0..64 * 3).map(|slot| (slot, chunk(slot % 64))).collect();
-    let changed = change(&BTreeMap::new(), None, 0, 64 * 3, &repeating).unwrap();
-    assert_eq!(changed.pages.len(), 2, "one leaf page, named three times by the root");
+    let update = change(&BTreeMap::new(), None, 0, 64 * 3, &repeating).unwrap();
+    assert_eq!(update.pages.len(), 2, "one leaf page, named three times by the root");
     // Rewriting a slot with the same content writes only the pages on its path.
-    let pages: BTreeMap<Hash, Vec<u8>> = changed.pages.into_iter().collect();
-    let again = change(&pages, changed.root, 64 * 3, 64 * 3, &repeating[64..65]).unwrap();
-    assert_eq!((again.root, again.pages.len()), (changed.root, 2));
+    let pages: BTreeMap<Hash, Vec<u8>> = update.pages.into_iter().collect();
+    let rewritten = change(&pages, update.root, 64 * 3, 64 * 3, &repeating[64..65]).unwrap();
+    assert_eq!((rewritten.root, rewritten.pages.len()), (update.root, 2));
 }
 
 #[test]
 fn missing_or_misplaced_page_is_reported() {
-    let all: Vec<(u64, Slot)> = (0..200).map(|slot| (slot, chunk(slot))).collect();
-    let changed = change(&BTreeMap::new(), None, 0, 200, &all).unwrap();
-    let root = changed.root.unwrap();
-    let mut pages: BTreeMap<Hash, Vec<u8>> = changed.pages.into_iter().collect();
+    let all_slots: Vec<(u64, Slot)> = (0..200).map(|slot| (slot, chunk(slot))).collect();
+    let update = change(&BTreeMap::new(), None, 0, 200, &all_slots).unwrap();
+    let root = update.root.unwrap();
+    let mut pages: BTreeMap<Hash, Vec<u8>> = update.pages.into_iter().collect();
     // The same pages with a slot count that implies another height.
-    let one = [(0, chunk(1))];
-    assert_eq!(change(&pages, Some(root), 60, 60, &one), Err(ManifestError::Misplaced(root)));
+    let single_change = [(0, chunk(1))];
+    assert_eq!(change(&pages, Some(root), 60, 60, &single_change), Err(ManifestError::Misplaced(root)));
     assert_eq!(read(&pages, Some(root), 60, 0, 60), Err(ManifestError::Misplaced(root)));
     pages.remove(&root);
-    assert_eq!(change(&pages, Some(root), 200, 200, &one), Err(ManifestError::MissingPage(root)));
+    assert_eq!(change(&pages, Some(root), 200, 200, &single_change), Err(ManifestError::MissingPage(root)));
     assert_eq!(read(&pages, Some(root), 200, 0, 1), Err(ManifestError::MissingPage(root)));
     assert_eq!(change(&pages, None, SLOTS_MAX, SLOTS_MAX + 1, &[]), Err(ManifestError::TooLong));
     // A manifest of maximum height.
     let last = [(SLOTS_MAX - 1, chunk(1))];
-    let high = change(&BTreeMap::new(), None, 0, SLOTS_MAX, &last).unwrap();
-    assert_eq!(high.pages.len(), 7);
-    let pages: BTreeMap<Hash, Vec<u8>> = high.pages.into_iter().collect();
-    let found = read(&pages, high.root, SLOTS_MAX, SLOTS_MAX - 64, u64::MAX).unwrap();
+    let tallest = change(&BTreeMap::new(), None, 0, SLOTS_MAX, &last).unwrap();
+    assert_eq!(tallest.pages.len(), 7);
+    let pages: BTreeMap<Hash, Vec<u8>> = tallest.pages.into_iter().collect();
+    let found = read(&pages, tallest.root, SLOTS_MAX, SLOTS_MAX - 64, u64::MAX).unwrap();
     assert_eq!(found.iter().map(|(slot, _)| *slot).collect::<Vec<_>>(), [SLOTS_MAX - 1]);
 }

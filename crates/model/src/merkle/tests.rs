@@ -8,26 +8,26 @@ fn leaves(count: usize) -> Vec<TreeHash> {
 
 proptest! {
     #[test]
-    fn inclusion_proofs_verify_only_their_leaf(count in 1usize..80, at in 0usize..80, flip in 0usize..256) {
+    fn inclusion_proofs_verify_only_their_leaf(count in 1usize..80, position in 0usize..80, flip in 0usize..256) {
         let leaves = leaves(count);
         let tree = Tree::new(&leaves);
         prop_assert_eq!(tree.root(), root(&leaves));
-        let at = at % count;
-        let path = tree.path(at).unwrap().to_vec();
+        let position = position % count;
+        let path = tree.path(position).unwrap().to_vec();
         let check = |index: usize, leaf: &TreeHash, path: &[TreeHash]| {
             verify_inclusion(index as u64, count as u64, leaf, path, &tree.root())
         };
-        prop_assert_eq!(check(at, &leaves[at], &path), Ok(()));
-        let mut wrong = leaves[at];
-        wrong[flip / 8] ^= 1 << (flip % 8);
-        prop_assert_eq!(check(at, &wrong, &path), Err(BadProof));
+        prop_assert_eq!(check(position, &leaves[position], &path), Ok(()));
+        let mut wrong_hash = leaves[position];
+        wrong_hash[flip / 8] ^= 1 << (flip % 8);
+        prop_assert_eq!(check(position, &wrong_hash, &path), Err(BadProof));
         if count > 1 {
-            prop_assert_eq!(check((at + 1) % count, &leaves[at], &path), Err(BadProof));
-            prop_assert_eq!(check(at, &leaves[at], &path[1..]), Err(BadProof));
+            prop_assert_eq!(check((position + 1) % count, &leaves[position], &path), Err(BadProof));
+            prop_assert_eq!(check(position, &leaves[position], &path[1..]), Err(BadProof));
         }
-        let mut longer = path.clone();
-        longer.push(wrong);
-        prop_assert_eq!(check(at, &leaves[at], &longer), Err(BadProof));
+        let mut longer_path = path.clone();
+        longer_path.push(wrong_hash);
+        prop_assert_eq!(check(position, &leaves[position], &longer_path), Err(BadProof));
     }
 
     #[test]
@@ -90,14 +90,14 @@ fn consistency_matches_published_vectors() {
 /// A38: inclusion and consistency proofs for an empty tree are rejected.
 #[test]
 fn empty_tree_proofs_are_rejected() {
-    let (empty, some) = (root(&[]), leaf_hash(b"leaf"));
-    for any in [empty, some, [0; 32]] {
+    let (empty, sample_leaf) = (root(&[]), leaf_hash(b"leaf"));
+    for any in [empty, sample_leaf, [0; 32]] {
         assert_eq!(verify_inclusion(0, 0, &any, &[], &any), Err(BadProof));
-        assert_eq!(verify_inclusion(0, 0, &some, &[any], &any), Err(BadProof));
+        assert_eq!(verify_inclusion(0, 0, &sample_leaf, &[any], &any), Err(BadProof));
         for size in [0, 1, 2, u64::MAX] {
-            assert_eq!(verify_consistency(0, size, &any, &some, &[]), Err(BadProof));
+            assert_eq!(verify_consistency(0, size, &any, &sample_leaf, &[]), Err(BadProof));
             assert_eq!(verify_consistency(0, size, &any, &any, &[]), Err(BadProof));
-            assert_eq!(verify_consistency(0, size, &any, &some, &[some]), Err(BadProof));
+            assert_eq!(verify_consistency(0, size, &any, &sample_leaf, &[sample_leaf]), Err(BadProof));
         }
     }
 }
@@ -122,7 +122,7 @@ fn consistency_proof(old: usize, leaves: &[TreeHash], is_complete: bool) -> Vec<
 
 proptest! {
     #[test]
-    fn consistency_proofs_verify_only_their_prefix(new in 1usize..80, old in 1usize..80, flip in 0usize..256, at in any::<prop::sample::Index>()) {
+    fn consistency_proofs_verify_only_their_prefix(new in 1usize..80, old in 1usize..80, flip in 0usize..256, position in any::<prop::sample::Index>()) {
         let old = 1 + (old - 1) % new;
         let leaves = leaves(new);
         let (old_root, new_root) = (root(&leaves[..old]), root(&leaves));
@@ -133,17 +133,17 @@ proptest! {
             verify_consistency(old as u64, new as u64, old_root, new_root, path)
         };
         prop_assert_eq!(check(old, &old_root, &new_root, &path), Ok(()));
-        let mut wrong = old_root;
-        wrong[flip / 8] ^= 1 << (flip % 8);
-        prop_assert_eq!(check(old, &wrong, &new_root, &path), Err(BadProof));
-        prop_assert_eq!(check(old, &old_root, &wrong, &path), Err(BadProof));
-        let mut longer = path.clone();
-        longer.push(wrong);
-        prop_assert_eq!(check(old, &old_root, &new_root, &longer), Err(BadProof));
+        let mut wrong_hash = old_root;
+        wrong_hash[flip / 8] ^= 1 << (flip % 8);
+        prop_assert_eq!(check(old, &wrong_hash, &new_root, &path), Err(BadProof));
+        prop_assert_eq!(check(old, &old_root, &wrong_hash, &path), Err(BadProof));
+        let mut longer_path = path.clone();
+        longer_path.push(wrong_hash);
+        prop_assert_eq!(check(old, &old_root, &new_root, &longer_path), Err(BadProof));
         if !path.is_empty() {
             prop_assert_eq!(check(old, &old_root, &new_root, &path[1..]), Err(BadProof));
             let mut corrupted = path.clone();
-            corrupted[at.index(path.len())][flip / 8] ^= 1 << (flip % 8);
+            corrupted[position.index(path.len())][flip / 8] ^= 1 << (flip % 8);
             prop_assert_eq!(check(old, &old_root, &new_root, &corrupted), Err(BadProof));
         }
     }

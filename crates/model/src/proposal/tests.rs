@@ -47,12 +47,12 @@ fn descriptor(administrators: &[&Key]) -> Descriptor {
     }
 }
 
-fn next(of: &Descriptor) -> Descriptor {
+fn next(previous: &Descriptor) -> Descriptor {
     Descriptor {
-        number: of.number + 1,
-        previous: Some(of.hash()),
-        open_registration: !of.open_registration,
-        ..of.clone()
+        number: previous.number + 1,
+        previous: Some(previous.hash()),
+        open_registration: !previous.open_registration,
+        ..previous.clone()
     }
 }
 
@@ -122,8 +122,8 @@ fn signing_errors_report_cause() {
     assert_eq!(proposal.review(cluster_state(&current)), Err(ProposalError::AlreadySigned { key }));
 
     // The record was changed after it was signed.
-    let other = Descriptor { quorum: 1, ..next(&current) };
-    proposal = Proposal { record: Record::Descriptor(encode(&other)), ..signed_by_a.clone() };
+    let other_descriptor = Descriptor { quorum: 1, ..next(&current) };
+    proposal = Proposal { record: Record::Descriptor(encode(&other_descriptor)), ..signed_by_a.clone() };
     assert_eq!(
         proposal.review(cluster_state(&current)),
         Err(ProposalError::SignatureMismatch { key })
@@ -153,9 +153,9 @@ fn superseded_proposal_is_stale() {
     let mut proposal = Proposal::of_descriptor(CLUSTER, &next(&current));
     proposal.sign(cluster_state(&current), &a).unwrap();
     assert_eq!(proposal.review(cluster_state(&next(&current))), Err(ProposalError::Current));
-    let other = Descriptor { quorum: 1, ..next(&current) };
+    let other_descriptor = Descriptor { quorum: 1, ..next(&current) };
     assert_eq!(
-        proposal.sign(cluster_state(&other), &b),
+        proposal.sign(cluster_state(&other_descriptor), &b),
         Err(ProposalError::Stale { what: "descriptor", number: 8, now: 8 })
     );
     let proposal = Proposal::of_order(CLUSTER, &order(4), None);
@@ -174,15 +174,15 @@ fn removed_administrator_signature_is_ignored() {
     proposal.sign(cluster_state(&current), &a).unwrap();
     proposal.sign(cluster_state(&current), &b).unwrap();
     assert!(proposal.finalise(cluster_state(&current)).is_ok());
-    let later = descriptor(&[&a, &c]);
-    let review = proposal.review(cluster_state(&later)).unwrap();
+    let after_removal = descriptor(&[&a, &c]);
+    let review = proposal.review(cluster_state(&after_removal)).unwrap();
     assert_eq!((review.missing_signatures(), review.not_counted), (1, vec![b.public_key()]));
     assert_eq!(
-        proposal.finalise(cluster_state(&later)),
+        proposal.finalise(cluster_state(&after_removal)),
         Err(ProposalError::TooFew { signed: 1, quorum: 2 })
     );
-    proposal.sign(cluster_state(&later), &c).unwrap();
-    let Signed::Order { signatures, .. } = proposal.finalise(cluster_state(&later)).unwrap() else {
+    proposal.sign(cluster_state(&after_removal), &c).unwrap();
+    let Signed::Order { signatures, .. } = proposal.finalise(cluster_state(&after_removal)).unwrap() else {
         panic!("an order");
     };
     assert!(signatures.iter().all(|(key, _)| *key != b.public_key()));
@@ -202,12 +202,12 @@ fn malformed_file_is_rejected() {
     }
     assert!(Proposal::from_bytes(&[bytes.as_slice(), &[0]].concat()).is_err());
     assert!(Proposal::from_bytes(b"something else altogether").is_err());
-    let mut later = bytes.clone();
-    later[8] = 2;
-    assert_eq!(Proposal::from_bytes(&later), Err(ProposalError::UnknownVersion(2)));
-    let mut long = bytes;
-    long.resize(PROPOSAL_BYTES_MAX + 1, 0);
-    assert!(matches!(Proposal::from_bytes(&long), Err(ProposalError::NotAProposal(_))));
+    let mut with_unknown_version = bytes.clone();
+    with_unknown_version[8] = 2;
+    assert_eq!(Proposal::from_bytes(&with_unknown_version), Err(ProposalError::UnknownVersion(2)));
+    let mut oversized = bytes;
+    oversized.resize(PROPOSAL_BYTES_MAX + 1, 0);
+    assert!(matches!(Proposal::from_bytes(&oversized), Err(ProposalError::NotAProposal(_))));
     proposal.signatures = vec![proposal.signatures[0]; SIGNATURES_MAX + 1];
     assert_eq!(Proposal::from_bytes(&proposal.to_bytes()), Err(ProposalError::TooManySignatures));
 }

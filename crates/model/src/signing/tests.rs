@@ -14,7 +14,7 @@ struct Vector {
 }
 
 impl Vector {
-    fn strict(&self) -> bool {
+    fn is_accepted(&self) -> bool {
         self.key.verify_message(self.message.as_bytes(), &self.signature).is_ok()
     }
 
@@ -51,7 +51,7 @@ fn edge_case_decisions_are_stable() {
     let decisions: String = vectors()
         .iter()
         .map(|vector| {
-            let decision = if vector.strict() { "accept" } else { "reject" };
+            let decision = if vector.is_accepted() { "accept" } else { "reject" };
             format!("{} {decision}\n", vector.number)
         })
         .collect();
@@ -78,7 +78,7 @@ fn small_order_and_non_canonical_points_are_rejected() {
         ]
         .iter()
         .any(|flag| vector.has(flag));
-        assert_eq!(vector.strict(), !must_reject, "vector {}: {:?}", vector.number, vector.flags);
+        assert_eq!(vector.is_accepted(), !must_reject, "vector {}: {:?}", vector.number, vector.flags);
     }
 }
 
@@ -97,12 +97,12 @@ fn signatures_are_not_malleable() {
     ];
     let (key, public) = signer();
     let cluster = ClusterId::from_bytes([1; 32]);
-    let good = key.sign(&signed_bytes(Domain::Bundle, &cluster, b"header")).to_bytes();
+    let valid_signature = key.sign(&signed_bytes(Domain::Bundle, &cluster, b"header")).to_bytes();
     let check = |bytes: [u8; 64]| {
         public.verify(Domain::Bundle, &cluster, b"header", &Signature::from_bytes(bytes))
     };
-    assert_eq!(check(good), Ok(()));
-    let mut malleated = good;
+    assert_eq!(check(valid_signature), Ok(()));
+    let mut malleated = valid_signature;
     let mut carry = 0u16;
     for (byte, order) in malleated[32..].iter_mut().zip(ORDER) {
         let sum = u16::from(*byte) + u16::from(order) + carry;
@@ -111,7 +111,7 @@ fn signatures_are_not_malleable() {
     }
     assert_eq!(check(malleated), Err(BadSignature));
     for bit in 0..512 {
-        let mut flipped = good;
+        let mut flipped = valid_signature;
         flipped[bit / 8] ^= 1 << (bit % 8);
         assert_eq!(check(flipped), Err(BadSignature), "bit {bit}");
     }
@@ -134,18 +134,18 @@ fn signature_binds_domain_cluster_and_message() {
     ];
     let (key, public) = signer();
     let (cluster, other_cluster) = (ClusterId::from_bytes([1; 32]), ClusterId::from_bytes([2; 32]));
-    for signed_for in DOMAINS {
-        let signature = key.sign(&signed_bytes(signed_for, &cluster, b"bytes")).to_bytes();
+    for signing_domain in DOMAINS {
+        let signature = key.sign(&signed_bytes(signing_domain, &cluster, b"bytes")).to_bytes();
         let signature = Signature::from_bytes(signature);
         for domain in DOMAINS {
             let verified = public.verify(domain, &cluster, b"bytes", &signature);
-            assert_eq!(verified.is_ok(), domain == signed_for, "{signed_for:?} as {domain:?}");
+            assert_eq!(verified.is_ok(), domain == signing_domain, "{signing_domain:?} as {domain:?}");
         }
         assert_eq!(
-            public.verify(signed_for, &other_cluster, b"bytes", &signature),
+            public.verify(signing_domain, &other_cluster, b"bytes", &signature),
             Err(BadSignature)
         );
-        assert_eq!(public.verify(signed_for, &cluster, b"bytes.", &signature), Err(BadSignature));
+        assert_eq!(public.verify(signing_domain, &cluster, b"bytes.", &signature), Err(BadSignature));
     }
 }
 

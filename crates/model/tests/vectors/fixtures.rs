@@ -541,7 +541,7 @@ pub(super) fn sharing_ops() -> Vec<(&'static str, Op)> {
     let renewed = EntryLeaf { wrap: numbered_wrap(2, 48), generation: 1, ..entry.clone() };
     let renewed_hash =
         leaf_hash_of(&Object::Entry(entry_key(1)), Some(entry_hash), Leaf::Entry(renewed.clone()));
-    let inside = EntryKey { directory: shared(), tag: NameTag::from_bytes([4; 32]) };
+    let key_in_shared_directory = EntryKey { directory: shared(), tag: NameTag::from_bytes([4; 32]) };
     let moved =
         |leaf: &EntryLeaf, to| EntryLeaf { state: EntryState::Moved { to }, ..leaf.clone() };
     let destination = EntryLeaf { wrap: numbered_wrap(3, 48), adopted_at: 7, ..renewed.clone() };
@@ -591,9 +591,9 @@ pub(super) fn sharing_ops() -> Vec<(&'static str, Op)> {
                 from: Some(Change {
                     key: entry_key(1),
                     expected: Some(renewed_hash),
-                    leaf: moved(&renewed, inside),
+                    leaf: moved(&renewed, key_in_shared_directory),
                 }),
-                to: first(inside, destination.clone()),
+                to: first(key_in_shared_directory, destination.clone()),
                 previous: Some(former_key(2, 48)),
             },
         ),
@@ -613,7 +613,7 @@ pub(super) fn sharing_ops() -> Vec<(&'static str, Op)> {
             "move, of what was removed",
             Op::Move {
                 from: None,
-                to: first(inside, destination),
+                to: first(key_in_shared_directory, destination),
                 previous: Some(former_key(2, 48)),
             },
         ),
@@ -621,7 +621,7 @@ pub(super) fn sharing_ops() -> Vec<(&'static str, Op)> {
 }
 
 pub(super) fn op(name: &str) -> Op {
-    ops().into_iter().find(|(found, _)| *found == name).unwrap().1
+    ops().into_iter().find(|(op_name, _)| *op_name == name).unwrap().1
 }
 
 pub(super) fn header(author: Author, key: &Key) -> Header {
@@ -705,6 +705,6 @@ pub(super) fn bundle_rejections() -> Vec<BundleRejection> {
 
 /// The variant's name, as `Debug` shows it.
 pub(super) fn variant(value: &impl std::fmt::Debug) -> String {
-    let shown = format!("{value:?}");
-    shown.split([' ', '(', '{']).next().unwrap().to_owned()
+    let debug_text = format!("{value:?}");
+    debug_text.split([' ', '(', '{']).next().unwrap().to_owned()
 }

@@ -164,12 +164,12 @@ fn formats_match_vectors() {
         return;
     }
     let expected: Value = serde_json::from_str(&std::fs::read_to_string(&path).unwrap()).unwrap();
-    let (found, stored) =
+    let (actual, stored) =
         (built["vectors"].as_array().unwrap(), expected["vectors"].as_array().unwrap());
-    for (found, stored) in found.iter().zip(stored) {
-        assert_eq!(found, stored, "{} in {}", stored["name"], stored["page"]);
+    for (actual, stored) in actual.iter().zip(stored) {
+        assert_eq!(actual, stored, "{} in {}", stored["name"], stored["page"]);
     }
-    assert_eq!(found.len(), stored.len());
+    assert_eq!(actual.len(), stored.len());
     assert_eq!(built["cluster_id"], expected["cluster_id"]);
 }
 
@@ -187,8 +187,8 @@ fn non_canonical_encodings_are_rejected() {
     let object = encode(&Object::Head(file()));
     let unknown = [&[9u8], &object[1..]].concat();
     assert!(decode::<Object>("object", &unknown).is_err(), "unknown number");
-    let upper = encode(&(4u8, "Alice".to_owned()));
-    assert!(decode::<Object>("object", &upper).is_err(), "an invalid user name");
+    let upper_case_name = encode(&(4u8, "Alice".to_owned()));
+    assert!(decode::<Object>("object", &upper_case_name).is_err(), "an invalid user name");
     let entry = encode(&Leaf::Attrs(attrs_leaf()));
     assert!(decode::<Leaf>("leaf", &[entry.as_slice(), &[0]].concat()).is_err(), "one byte more");
     let mut vault = encode(&vault_leaf());
@@ -196,19 +196,19 @@ fn non_canonical_encodings_are_rejected() {
     assert!(decode::<VaultLeaf>("vault", &vault).is_err(), "a bool that is neither 0 nor 1");
     let option = [2u8; 33];
     assert!(decode::<Option<Hash>>("option", &option).is_err(), "an option that is neither");
-    let long = u32::MAX.to_le_bytes();
-    assert!(decode::<Vec<u8>>("bytes", &long).is_err(), "a truncated list");
+    let truncated_list = u32::MAX.to_le_bytes();
+    assert!(decode::<Vec<u8>>("bytes", &truncated_list).is_err(), "a truncated list");
 }
 
 /// Every string literal that starts with `coffer/v1/` in this crate's sources.
 fn source_domains() -> BTreeSet<String> {
-    let mut open = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("src")];
+    let mut pending_directories = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("src")];
     let mut domains = BTreeSet::new();
-    while let Some(directory) = open.pop() {
+    while let Some(directory) = pending_directories.pop() {
         for entry in std::fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                open.push(path);
+                pending_directories.push(path);
                 continue;
             }
             let text = std::fs::read_to_string(&path).unwrap();

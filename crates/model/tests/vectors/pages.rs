@@ -45,16 +45,16 @@ pub(super) fn names(vectors: &mut Vectors) {
         "U\u{308}ber".as_bytes(),
         "\u{212b}".as_bytes(),
     ];
-    let (mut good, mut bad) = (Vec::new(), Vec::new());
+    let (mut accepted, mut rejected) = (Vec::new(), Vec::new());
     for name in file_names {
         let list = if FileName::from_bytes(name).is_ok_and(|it| it.as_str().as_bytes() == name) {
-            &mut good
+            &mut accepted
         } else {
-            &mut bad
+            &mut rejected
         };
         list.push(to_hex(name));
     }
-    vectors.add("file names", json!({"accepted": good, "refused": bad}));
+    vectors.add("file names", json!({"accepted": accepted, "refused": rejected}));
     let user_names = [
         "al",
         "alice",
@@ -72,11 +72,11 @@ pub(super) fn names(vectors: &mut Vectors) {
         "ali\u{e7}e",
         "abcdefghijklmnopqrstuvwxyz0123456",
     ];
-    let (good, bad): (Vec<&str>, Vec<&str>) =
+    let (accepted, rejected): (Vec<&str>, Vec<&str>) =
         user_names.into_iter().partition(|name| name.parse::<UserName>().is_ok());
-    vectors.add("user names", json!({"accepted": good, "refused": bad}));
+    vectors.add("user names", json!({"accepted": accepted, "refused": rejected}));
     let deepest = format!("/alice{}", "/a".repeat(255));
-    let deeper = format!("{deepest}/a");
+    let too_deep = format!("{deepest}/a");
     let paths = [
         "/",
         "/alice",
@@ -91,11 +91,11 @@ pub(super) fn names(vectors: &mut Vectors) {
         "/alice//x",
         "/alice/./x",
         "/alice/../bob",
-        deeper.as_str(),
+        too_deep.as_str(),
     ];
-    let (good, bad): (Vec<&str>, Vec<&str>) =
+    let (accepted, rejected): (Vec<&str>, Vec<&str>) =
         paths.into_iter().partition(|path| is_canonical(path));
-    vectors.add("paths", json!({"accepted": good, "refused": bad}));
+    vectors.add("paths", json!({"accepted": accepted, "refused": rejected}));
 }
 
 pub(super) fn objects(vectors: &mut Vectors) {
@@ -292,7 +292,7 @@ pub(super) fn manifests(vectors: &mut Vectors) {
             .collect();
         // For brevity, dense manifests are described by a rule: slot n holds the chunk whose bytes are n (u64 LE).
         let chunks = if slots.len() > 2 { json!("dense") } else { json!(chunks) };
-        let shown_pages: BTreeMap<String, String> =
+        let hex_pages: BTreeMap<String, String> =
             pages.iter().map(|(hash, bytes)| (hash.to_string(), hex::encode(bytes))).collect();
         vectors.add(
             &format!("manifest: {name}"),
@@ -301,7 +301,7 @@ pub(super) fn manifests(vectors: &mut Vectors) {
                 "chunks": chunks,
                 "height": manifest::height(length),
                 "root": optional(root.as_ref().map(|root| root.as_bytes().as_slice())),
-                "pages": shown_pages,
+                "pages": hex_pages,
             }),
         );
     }
@@ -328,9 +328,9 @@ pub(super) fn manifests(vectors: &mut Vectors) {
         ("an unknown kind of slot", page(0, 1, &[2])),
         ("a byte behind a page", [page(0, 1, &full), vec![0]].concat()),
     ];
-    for (why, bytes) in refused {
-        assert!(Page::parse(&bytes).is_err(), "{why}");
-        vectors.add(&format!("refused: {why}"), json!({"page_bytes": to_hex(&bytes)}));
+    for (reason, bytes) in refused {
+        assert!(Page::parse(&bytes).is_err(), "{reason}");
+        vectors.add(&format!("refused: {reason}"), json!({"page_bytes": to_hex(&bytes)}));
     }
 }
 
@@ -647,9 +647,9 @@ pub(super) fn cluster_changes(vectors: &mut Vectors) {
     assert_eq!(query.sign(&cluster(), &administrator()), (key, signature));
     assert!(query.is_signed_by(&cluster(), &key, &signature, 1000));
     assert!(!query.is_signed_by(&cluster(), &key, &signature, 60_000), "it is over");
-    let later = EventQuery { signed_until_ms: 500_000, ..query };
-    let (key, signature) = later.sign(&cluster(), &administrator());
-    assert!(!later.is_signed_by(&cluster(), &key, &signature, 1000), "the expiry is too far ahead");
+    let far_future_query = EventQuery { signed_until_ms: 500_000, ..query };
+    let (key, signature) = far_future_query.sign(&cluster(), &administrator());
+    assert!(!far_future_query.is_signed_by(&cluster(), &key, &signature, 1000), "the expiry is too far ahead");
     let query = UserQuery { after: "alice".to_owned(), page_size: 100, signed_until_ms: 60_000 };
     let bytes = vectors.encoding("question for users", &query, json!({}));
     let name = "signature of the question for users";
@@ -666,8 +666,8 @@ pub(super) fn cluster_changes(vectors: &mut Vectors) {
     assert_eq!(request.sign(&cluster(), &administrator()), (key, signature));
     assert!(request.is_signed_by(&cluster(), &key, &signature, 1000));
     assert!(!request.is_signed_by(&cluster(), &key, &signature, 60_000), "it has expired");
-    let other = AlertRequest { action: AlertAction::ListFindings, ..request };
-    assert!(!other.is_signed_by(&cluster(), &key, &signature, 1000));
+    let other_request = AlertRequest { action: AlertAction::ListFindings, ..request };
+    assert!(!other_request.is_signed_by(&cluster(), &key, &signature, 1000));
     let mut chain = SealChain::after(Hash::from_bytes([0; 32]));
     let lines = [r#"{"time_ms":1}"#, r#"{"time_ms":2}"#];
     lines.iter().for_each(|line| chain.add(line.as_bytes()));
@@ -731,14 +731,14 @@ pub(super) fn replacements(vectors: &mut Vectors) {
     let next = previous.with_node_replaced(node_id(1), node_id(4), node(4).public_key()).unwrap();
     let bytes = vectors.encoding("replacement of a node", &next, json!({}));
     let name = "signature of the join token over the replacement of a node";
-    let by_token = vectors.signature(name, &token, Domain::Replacement, &bytes);
+    let token_signature = vectors.signature(name, &token, Domain::Replacement, &bytes);
     let name = "signature of a member over the replacement of a node";
-    let by_member = vectors.signature(name, &member(0), Domain::Replacement, &bytes);
-    let by_other = member(2).sign(Domain::Replacement, &cluster(), &bytes);
+    let member_signature = vectors.signature(name, &member(0), Domain::Replacement, &bytes);
+    let second_member_signature = member(2).sign(Domain::Replacement, &cluster(), &bytes);
     let signatures = vec![
-        (token.public_key(), by_token),
-        (member(0).public_key(), by_member),
-        (member(2).public_key(), by_other),
+        (token.public_key(), token_signature),
+        (member(0).public_key(), member_signature),
+        (member(2).public_key(), second_member_signature),
     ];
     let signed = SignedDescriptor { bytes, signatures };
     let link = signed.verify_link(&cluster(), &previous).unwrap().1;
@@ -754,7 +754,7 @@ pub(super) fn replacements(vectors: &mut Vectors) {
     let replaced = Layout::with_replaced(&signed, node_id(1), node_id(4)).unwrap().unwrap();
     let administrators = [administrator().public_key()];
     let pairs = [(node_id(1), node_id(4))];
-    let found = Layout::verify_replaced(&replaced, &cluster(), &administrators, &pairs).unwrap();
-    assert_eq!(found.version(), 3);
+    let verified = Layout::verify_replaced(&replaced, &cluster(), &administrators, &pairs).unwrap();
+    assert_eq!(verified.version(), 3);
     vectors.add("layout with a replacement, as it travels", json!({"value": to_hex(&replaced)}));
 }

@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 use coffer_model::answer::{LogHead, Method};
-use coffer_model::check::{Check, Claim, Opinion, Subject, Verdict, judge};
+use coffer_model::check::{Check, Claim, CrossCheckResult, Subject, Verdict, judge};
 use coffer_model::encoding::{decode, encode};
 use coffer_model::session::CertificateHash;
 use coffer_proto::ask::{Signable, response_of};
@@ -88,9 +88,9 @@ impl Auditor {
         let verdicts: Vec<Verdict> = decode("verdicts", &reply.answer).unwrap();
         for ((claim, sent), verdict) in claims.iter().zip(sent).zip(&verdicts) {
             match judge(claim, &by.signed, verdict, sent.elapsed().as_millis().try_into().ok()) {
-                Opinion::Confirms => CONFIRMED.set(CONFIRMED.get() + 1),
-                Opinion::Abstains => {}
-                Opinion::Contradicts(how) => {
+                CrossCheckResult::Confirms => CONFIRMED.set(CONFIRMED.get() + 1),
+                CrossCheckResult::Abstains => {}
+                CrossCheckResult::Contradicts(how) => {
                     self.alarms
                         .push(format!("a cross-check at revision {} found {how:?}", claim.size()));
                 }

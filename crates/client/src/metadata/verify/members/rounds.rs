@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use coffer_model::answer::{Method, SignedStatement};
 use coffer_model::check::{
-    Check, Claim, Contradiction, Opinion, READS_PER_CHECK, Subject, Verdict, WRITES_PER_CHECK,
+    Check, Claim, Contradiction, CrossCheckResult, READS_PER_CHECK, Subject, Verdict, WRITES_PER_CHECK,
     judge,
 };
 use coffer_model::checkpoint::{Checkpoint, witness_request};
@@ -219,14 +219,14 @@ impl Members {
         let items: Vec<Item> =
             claim.into_iter().map(|claim| Item::new(claim).sent_at(sent)).collect();
         let replies = self.ask_members(session, &items, GRACE, false).await;
-        let opinions: Vec<Opinion> = opinions(&items, 0, &replies).map(|(_, it)| it).collect();
-        if opinions.iter().any(|opinion| matches!(opinion, Opinion::Contradicts(_))) {
+        let opinions: Vec<CrossCheckResult> = opinions(&items, 0, &replies).map(|(_, it)| it).collect();
+        if opinions.iter().any(|opinion| matches!(opinion, CrossCheckResult::Contradicts(_))) {
             return Err(ClientError::tampered("a false answer by a former metadata member"));
         }
         let detail =
             "the server that answered is not a current metadata member; try again".to_owned();
         opinions
-            .contains(&Opinion::Confirms)
+            .contains(&CrossCheckResult::Confirms)
             .then_some(())
             .ok_or(ClientError::Unavailable { detail })
     }
@@ -324,7 +324,7 @@ impl Members {
             waiting.remove(&member);
             replies.extend(reply.filter(|reply| reply.verdicts.len() == items.len()));
             let confirms =
-                |index| opinions(items, index, &replies).any(|it| it.1 == Opinion::Confirms);
+                |index| opinions(items, index, &replies).any(|it| it.1 == CrossCheckResult::Confirms);
             if (0..items.len()).all(confirms) {
                 let only_unresponsive_left =
                     grace < CHECK_TIMEOUT && waiting.is_subset(&self.ledger().unresponsive);
@@ -359,11 +359,11 @@ impl Members {
         let (mut confirmed, other_member_count) = (Vec::new(), self.descriptors.get().members.len() - 1);
         for (index, item) in items.iter().enumerate() {
             let confirming =
-                opinions(items, index, replies).filter(|it| it.1 == Opinion::Confirms).count();
+                opinions(items, index, replies).filter(|it| it.1 == CrossCheckResult::Confirms).count();
             let contradictions: Vec<_> = opinions(items, index, replies)
                 .filter_map(|(member, opinion)| match opinion {
-                    Opinion::Contradicts(how) => Some((member, how)),
-                    Opinion::Confirms | Opinion::Abstains => None,
+                    CrossCheckResult::Contradicts(how) => Some((member, how)),
+                    CrossCheckResult::Confirms | CrossCheckResult::Abstains => None,
                 })
                 .collect();
             // Save one evidence file per round, even for a thousand lost writes.
@@ -486,7 +486,7 @@ fn opinions<'a>(
     items: &'a [Item],
     index: usize,
     replies: &'a [CheckReply],
-) -> impl Iterator<Item = (MemberId, Opinion)> + 'a {
+) -> impl Iterator<Item = (MemberId, CrossCheckResult)> + 'a {
     replies.iter().filter_map(move |CheckReply { verdicts, signed, .. }| {
         let (item, verdict) = items.get(index).zip(verdicts.get(index))?;
         Some((signed.member, judge(&item.claim, signed, verdict, item.sent.map(|it| it.ms_ago()))))
