@@ -52,7 +52,7 @@ fn time(ns: i64) -> SystemTime {
     if ns < 0 { UNIX_EPOCH - distance } else { UNIX_EPOCH + distance }
 }
 
-fn requested(time: TimeOrNow) -> i64 {
+fn requested_ns(time: TimeOrNow) -> i64 {
     match time {
         TimeOrNow::SpecificTime(time) => to_ns(time),
         TimeOrNow::Now => now_ns(),
@@ -100,11 +100,11 @@ impl Vfs {
         }
     }
 
-    /// Builds a lookup result that the kernel may cache for `valid`. An open file's attributes expire sooner, because
+    /// Builds a lookup result that the kernel may cache for `ttl`. An open file's attributes expire sooner, because
     /// only `getattr` refreshes them.
-    pub(crate) fn entry(&self, inode: &Inode, valid: Duration) -> Entry {
-        let attr_valid = if inode.state().is_open { remaining(inode).min(valid) } else { valid };
-        Entry { attr_valid, name_valid: valid, attr: self.attr(inode) }
+    pub(crate) fn entry(&self, inode: &Inode, ttl: Duration) -> Entry {
+        let attr_valid = if inode.state().is_open { cache_time_left(inode).min(ttl) } else { ttl };
+        Entry { attr_valid, name_valid: ttl, attr: self.attr(inode) }
     }
 
     pub(crate) async fn getattr(&self, number: u64) -> Result<(Duration, FileAttr)> {
@@ -114,10 +114,10 @@ impl Vfs {
         if is_fixed {
             return Ok((CACHE_TIME, self.attr(&inode)));
         }
-        if remaining(&inode).is_zero() {
+        if cache_time_left(&inode).is_zero() {
             Box::pin(self.refresh(&inode)).await?;
         }
-        Ok((remaining(&inode), self.attr(&inode)))
+        Ok((cache_time_left(&inode), self.attr(&inode)))
     }
 
     async fn refresh(&self, inode: &Arc<Inode>) -> Result<()> {
@@ -135,27 +135,27 @@ impl Vfs {
         Ok(())
     }
 
-    pub(crate) async fn setattr(&self, number: u64, set: SetAttr) -> Result<(Duration, FileAttr)> {
+    pub(crate) async fn setattr(&self, number: u64, changes: SetAttr) -> Result<(Duration, FileAttr)> {
         let inode = self.inodes.get(number)?;
         self.check_writable(&inode)?;
-        if set.size.is_some_and(|size| size > LENGTH_MAX) {
+        if changes.size.is_some_and(|size| size > LENGTH_MAX) {
             return Err(Errno::EFBIG.into());
         }
         let (uid, gid) = inode.info().owner.unwrap_or(self.owner);
-        let sets_owner = self.options.owners && set.uid.or(set.gid).is_some();
+        let sets_owner = self.options.owners && changes.uid.or(changes.gid).is_some();
         let change = AttrChange {
-            mode: set.mode,
-            mtime_ns: set.mtime.map(requested),
-            owner: sets_owner.then_some((set.uid.unwrap_or(uid), set.gid.unwrap_or(gid))),
+            mode: changes.mode,
+            mtime_ns: changes.mtime.map(requested_ns),
+            owner: sets_owner.then_some((changes.uid.unwrap_or(uid), changes.gid.unwrap_or(gid))),
             ..AttrChange::default()
         };
-        if !change.is_empty() || set.size.is_some() {
-            self.change(&inode, set.size, change).await?;
+        if !change.is_empty() || changes.size.is_some() {
+            self.change(&inode, changes.size, change).await?;
         }
         let mut state = inode.state();
-        (state.atime_ns, state.ctime_ns) = (set.atime.map_or(state.atime_ns, requested), now_ns());
+        (state.atime_ns, state.ctime_ns) = (changes.atime.map_or(state.atime_ns, requested_ns), now_ns());
         drop(state);
-        Ok((remaining(&inode), self.attr(&inode)))
+        Ok((cache_time_left(&inode), self.attr(&inode)))
     }
 
     /// Records the original spelling of a new name that is not in Unicode NFC. The name exists even if this fails.
@@ -286,6 +286,6 @@ impl Vfs {
 }
 
 /// How much longer an inode's attributes may be cached.
-fn remaining(inode: &Inode) -> Duration {
+fn cache_time_left(inode: &Inode) -> Duration {
     CACHE_TIME.saturating_sub(inode.state().verified.elapsed())
 }

@@ -29,9 +29,9 @@ impl Vfs {
         let lookup = self.session_of(inode).lookup(&path, to_read).await?;
         let (cached, is_root) = (inode.info(), inode.state().link.is_none());
         // A virtual directory that only contains shares has no ID, and can become a share itself.
-        let is_any = is_root && cached.id.is_none();
+        let accepts_any_id = is_root && cached.id.is_none();
         match lookup.info {
-            Some(info) if info.kind == cached.kind && (is_any || info.id == cached.id) => {
+            Some(info) if info.kind == cached.kind && (accepts_any_id || info.id == cached.id) => {
                 Ok(lookup)
             }
             _ => Err(Errno::ESTALE.into()),

@@ -140,8 +140,8 @@ impl Homes {
         path: &RemotePath,
         removed: Option<&Inode>,
     ) -> Option<(RemotePath, Errno)> {
-        let read = removed.and_then(|inode| inode.state().read);
-        let may_be_copy = |failed: Instant| read.is_some_and(|read| read <= failed);
+        let last_read = removed.and_then(|inode| inode.state().read);
+        let may_be_copy = |failed: Instant| last_read.is_some_and(|last_read| last_read <= failed);
         self.0.lock().iter().find_map(|(name, home)| {
             let is_same_home = path.home() == Some(name);
             if is_same_home && removed.is_some_and(|it| home.stuck.contains_key(&it.number)) {

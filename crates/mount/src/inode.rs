@@ -111,10 +111,10 @@ impl Inode {
 
     /// The inode's remote path. `root` is the path of the mounted directory.
     pub(crate) fn path(self: &Arc<Self>, root: RemotePath) -> Result<RemotePath> {
-        let (mut names, mut at) = (Vec::new(), Arc::clone(self));
+        let (mut names, mut current) = (Vec::new(), Arc::clone(self));
         while names.len() <= PATH_DEPTH_MAX {
             let link = {
-                let state = at.state();
+                let state = current.state();
                 if state.is_removed {
                     return Err(Errno::ENOENT.into());
                 }
@@ -124,7 +124,7 @@ impl Inode {
                 return Ok(names.into_iter().rev().try_fold(root, |path, name| path.join(name))?);
             };
             names.push(name);
-            at = parent;
+            current = parent;
         }
         Err(Errno::ESTALE.into())
     }
@@ -227,7 +227,7 @@ impl Inodes {
         let mut table = self.0.lock();
         let alias = info.id.filter(|_| past.is_none()).and_then(|id| table.aliases.get(&id));
         let mut number = alias.copied().unwrap_or(key);
-        let known = loop {
+        let existing = loop {
             match table.inodes.get(&number) {
                 None if number != 0 => break None,
                 Some(inode)
@@ -239,8 +239,8 @@ impl Inodes {
                 _ => number = number.wrapping_add(1),
             }
         };
-        let is_new = known.is_none();
-        let inode = known.unwrap_or_else(|| Arc::new(Inode::new(number, past, info, requested_at)));
+        let is_new = existing.is_none();
+        let inode = existing.unwrap_or_else(|| Arc::new(Inode::new(number, past, info, requested_at)));
         if is_counted {
             inode.state().lookups += 1;
             table.inodes.insert(number, Arc::clone(&inode));

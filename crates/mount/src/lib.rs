@@ -45,7 +45,7 @@ use crate::vfs::Vfs;
 /// The source and subtype of the mount in `/proc/mounts`.
 const NAME: &str = "coffer";
 /// How often open files are checked for changes that are due to be committed.
-const TICK: Duration = Duration::from_secs(1);
+const COMMIT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of threads that read FUSE requests. The kernel wakes them in turn, so more would only evict each other's
 /// CPU caches.
 const THREADS: usize = 2;
@@ -132,7 +132,7 @@ impl Mount {
             async move {
                 let due = async {
                     loop {
-                        sleep(TICK).await;
+                        sleep(COMMIT_CHECK_INTERVAL).await;
                         vfs.commit_due().await;
                     }
                 };

@@ -99,7 +99,7 @@ impl Vfs {
             *directory = self.start_listing(&inode).await?;
         }
         loop {
-            while directory.entries.pop_front_if(|(at, _)| *at <= offset).is_some() {}
+            while directory.entries.pop_front_if(|(entry_offset, _)| *entry_offset <= offset).is_some() {}
             directory.dropped = Some(offset);
             if !directory.entries.is_empty() || directory.reader.is_none() {
                 break;
@@ -107,12 +107,12 @@ impl Vfs {
             directory.next_page(&inode).await?;
         }
         // After a local change, an entry may be stale, so the kernel must not cache it.
-        let valid = if is_changed(&directory) {
+        let ttl = if is_changed(&directory) {
             Duration::ZERO
         } else {
             CACHE_TIME.saturating_sub(directory.fetched.elapsed())
         };
-        for (at, entry) in &directory.entries {
+        for (entry_offset, entry) in &directory.entries {
             let (child, name) = match entry {
                 Entry::Dot(dot, name) => (Arc::clone(dot), *name),
                 Entry::Uncommitted(child, name) => {
@@ -124,10 +124,10 @@ impl Vfs {
                     (child, spelling.as_deref().unwrap_or(name.as_str()))
                 }
             };
-            let attributes::Entry { attr_valid, name_valid, attr } = self.entry(&child, valid);
+            let attributes::Entry { attr_valid, name_valid, attr } = self.entry(&child, ttl);
             let is_full = list.add_with_ttls(
                 attr.ino,
-                *at,
+                *entry_offset,
                 name,
                 &attr_valid,
                 &name_valid,

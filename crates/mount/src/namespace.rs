@@ -70,8 +70,8 @@ impl Vfs {
             self.inodes.count(&inode);
             return Ok(Some(inode));
         }
-        let own = self.own_directories.get(&parent.number);
-        if own.is_some_and(|names| !names.lock().contains(&hash_of(name))) {
+        let known_names = self.own_directories.get(&parent.number);
+        if known_names.is_some_and(|names| !names.lock().contains(&hash_of(name))) {
             return Ok(None);
         }
         Ok(Box::pin(self.remote_lookup(parent, name, true)).await?.0)
@@ -135,9 +135,9 @@ impl Vfs {
     /// The owner to store for a new inode, and whether its directory has the setgid bit.
     fn new_owner(&self, parent: &Inode, caller: Owner) -> (Option<(u32, u32)>, bool) {
         let info = parent.info();
-        let inherits = info.mode & S_ISGID != 0;
-        let group = if inherits { info.owner.unwrap_or(self.owner).1 } else { caller.gid };
-        (self.options.owners.then_some((caller.uid, group)), inherits)
+        let has_setgid = info.mode & S_ISGID != 0;
+        let group = if has_setgid { info.owner.unwrap_or(self.owner).1 } else { caller.gid };
+        (self.options.owners.then_some((caller.uid, group)), has_setgid)
     }
 
     pub(crate) async fn create(
@@ -211,9 +211,9 @@ impl Vfs {
         }
         let parent = self.inodes.get(parent)?;
         let (vacancy, path) = self.vacancy(&parent, name).await?;
-        let (owner, inherits) = self.new_owner(&parent, caller);
-        let mode = if inherits { mode | S_ISGID } else { mode };
-        let (mut info, inside) = self.session.create_directory(vacancy, mode, now_ns()).await?;
+        let (owner, has_setgid) = self.new_owner(&parent, caller);
+        let mode = if has_setgid { mode | S_ISGID } else { mode };
+        let (mut info, child_vacancy) = self.session.create_directory(vacancy, mode, now_ns()).await?;
         parent.entries_changed();
         if owner.is_some() {
             self.session
@@ -222,8 +222,8 @@ impl Vfs {
             info.owner = owner;
         }
         let inode = self.inodes.child((&parent, name), info, Instant::now(), true);
-        if let Some(inside) = inside {
-            self.vacancies.insert(inode.number, Arc::new(inside));
+        if let Some(child_vacancy) = child_vacancy {
+            self.vacancies.insert(inode.number, Arc::new(child_vacancy));
         }
         if self.options.write_back {
             self.own_directories.insert(inode.number, Arc::default());

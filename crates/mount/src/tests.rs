@@ -76,22 +76,22 @@ impl Machine {
         }
     }
 
-    async fn resolve(&self, at: &str) -> crate::error::Result<u64> {
+    async fn resolve(&self, location: &str) -> crate::error::Result<u64> {
         let mut number = ROOT;
-        for name in at.split('/').filter(|name| !name.is_empty()) {
+        for name in location.split('/').filter(|name| !name.is_empty()) {
             number = self.0.lookup(number, &name.parse()?).await?.number;
         }
         Ok(number)
     }
 
-    async fn parent(&self, at: &str) -> crate::error::Result<(u64, FileName)> {
-        let (directory, name) = at.rsplit_once('/').unwrap_or(("", at));
+    async fn parent(&self, location: &str) -> crate::error::Result<(u64, FileName)> {
+        let (directory, name) = location.rsplit_once('/').unwrap_or(("", location));
         Ok((self.resolve(directory).await?, name.parse()?))
     }
 
-    async fn open(&self, at: &str, flags: i32) -> Result<File, Errno> {
+    async fn open(&self, location: &str, flags: i32) -> Result<File, Errno> {
         self.call(async |vfs| {
-            let (parent, name) = self.parent(at).await?;
+            let (parent, name) = self.parent(location).await?;
             let exclusive = flags & O_EXCL != 0;
             match vfs.lookup(parent, &name).await {
                 Ok(_) if exclusive => Err(Errno::EEXIST.into()),
@@ -126,37 +126,37 @@ impl Machine {
     }
 
     /// Writes a file, checking the results of `open`, `write` and `close`.
-    async fn write(&self, at: &str, flags: i32, bytes: &[u8]) -> Result<(), Errno> {
-        let file = self.open(at, flags).await?;
+    async fn write(&self, location: &str, flags: i32, bytes: &[u8]) -> Result<(), Errno> {
+        let file = self.open(location, flags).await?;
         let written = self.append(&file, bytes).await;
         written.and(self.close(file).await)
     }
 
-    async fn read(&self, at: &str) -> Result<Vec<u8>, Errno> {
-        let file = self.open(at, O_RDONLY).await?;
+    async fn read(&self, location: &str) -> Result<Vec<u8>, Errno> {
+        let file = self.open(location, O_RDONLY).await?;
         let bytes = self.request(self.0.read(file.inode.number, 0, u32::MAX)).await;
         self.close(file).await.and(bytes)
     }
 
-    async fn mkdir(&self, at: &str) -> Result<(), Errno> {
+    async fn mkdir(&self, location: &str) -> Result<(), Errno> {
         self.call(async |vfs| {
-            let (parent, name) = self.parent(at).await?;
+            let (parent, name) = self.parent(location).await?;
             vfs.mkdir((parent, &name), 0o755, CALLER).await.map(drop)
         })
         .await
     }
 
-    async fn unlink(&self, at: &str) -> Result<(), Errno> {
+    async fn unlink(&self, location: &str) -> Result<(), Errno> {
         self.call(async |vfs| {
-            let (parent, name) = self.parent(at).await?;
+            let (parent, name) = self.parent(location).await?;
             vfs.unlink(parent, &name).await
         })
         .await
     }
 
-    async fn rmdir(&self, at: &str) -> Result<(), Errno> {
+    async fn rmdir(&self, location: &str) -> Result<(), Errno> {
         self.call(async |vfs| {
-            let (parent, name) = self.parent(at).await?;
+            let (parent, name) = self.parent(location).await?;
             vfs.rmdir(parent, &name).await
         })
         .await
@@ -171,8 +171,8 @@ impl Machine {
     }
 
     /// Simulates `sync DIR`.
-    async fn sync(&self, at: &str) -> Result<(), Errno> {
-        self.call(async |vfs| vfs.sync_directory(self.resolve(at).await?).await).await
+    async fn sync(&self, location: &str) -> Result<(), Errno> {
+        self.call(async |vfs| vfs.sync_directory(self.resolve(location).await?).await).await
     }
 
     /// Advances time and runs the mount's background commits.
@@ -208,24 +208,24 @@ impl World {
         world
     }
 
-    async fn mkdir(&self, at: &str) {
-        self.other.mkdir(&path(at), true).await.unwrap();
+    async fn mkdir(&self, location: &str) {
+        self.other.mkdir(&path(location), true).await.unwrap();
     }
 
     /// Gives Bob write access to a path.
-    async fn share(&self, at: &str) {
-        let give =
+    async fn share(&self, location: &str) {
+        let grant =
             AccessChange::Grant { user: self.bob.name().clone(), role: Role::Writer, until: None };
-        self.other.change_access(&path(at), &give).await.unwrap();
+        self.other.change_access(&path(location), &grant).await.unwrap();
     }
 
-    async fn unshare(&self, at: &str) {
-        let take = AccessChange::Revoke { user: self.bob.name().clone() };
-        self.other.change_access(&path(at), &take).await.unwrap();
+    async fn unshare(&self, location: &str) {
+        let revoke = AccessChange::Revoke { user: self.bob.name().clone() };
+        self.other.change_access(&path(location), &revoke).await.unwrap();
     }
 
-    async fn restrict(&self, at: &str) {
-        self.other.change_access(&path(at), &AccessChange::Restrict(true)).await.unwrap();
+    async fn restrict(&self, location: &str) {
+        self.other.change_access(&path(location), &AccessChange::Restrict(true)).await.unwrap();
     }
 
     /// Creates the group `team` with Ada and Bob as members.
@@ -242,12 +242,12 @@ impl World {
         self.cluster.set_quota(&self.ada, Some(used + bytes));
     }
 
-    async fn stored(&self, at: &str) -> Option<Vec<u8>> {
-        self.other.read_range(&path(at), None, 0, u64::MAX).await.ok()
+    async fn stored(&self, location: &str) -> Option<Vec<u8>> {
+        self.other.read_range(&path(location), None, 0, u64::MAX).await.ok()
     }
 
-    async fn names(&self, at: &str) -> Vec<String> {
-        let entries = self.other.list(&path(at), false).await.unwrap();
+    async fn names(&self, location: &str) -> Vec<String> {
+        let entries = self.other.list(&path(location), false).await.unwrap();
         entries.into_iter().map(|entry| entry.name.to_string()).collect()
     }
 }

@@ -25,7 +25,7 @@ impl Vfs {
         let was_new = uncommitted.is_some();
         let inode = match uncommitted {
             Some(inode) => inode,
-            None => self.removable((&parent, name)).await?,
+            None => self.check_removable((&parent, name)).await?,
         };
         self.check_replacement_stored(&path, Some(&inode))?;
         let mut file = self.prepare_removal(&inode).await?;
@@ -55,7 +55,7 @@ impl Vfs {
         let parent = self.inodes.get(parent)?;
         self.check_writable(&parent)?;
         self.commit_attributes().await?;
-        let inode = self.removable((&parent, name)).await?;
+        let inode = self.check_removable((&parent, name)).await?;
         let mut directory = self.prepare_removal(&inode).await?;
         self.session.rmdir(&self.path(&parent)?.join(name.clone())?).await?;
         mark_removed(&mut directory);
@@ -79,12 +79,12 @@ impl Vfs {
         let (old, new) = paths()?;
         if old.home() != new.home() {
             // `EXDEV` makes programs copy the item and remove the original.
-            self.movable(from, to, no_replace).await?;
+            self.check_movable(from, to, no_replace).await?;
             return Err(Errno::EXDEV.into());
         }
         self.drain_queue(&new).await;
         let shared = self.paths.read().await;
-        let (source, mut target) = self.movable(from, to, no_replace).await?;
+        let (source, mut target) = self.check_movable(from, to, no_replace).await?;
         if target.as_ref().is_some_and(|target| target.number == source.number) {
             return Ok(source);
         }
@@ -96,7 +96,7 @@ impl Vfs {
         drop(file);
         if was_dirty {
             let found;
-            (found, target) = self.movable(from, to, no_replace).await?;
+            (found, target) = self.check_movable(from, to, no_replace).await?;
             // After a conflict, the name may belong to another machine's file.
             if found.info().id != source.info().id {
                 return Err(Errno::EBUSY.into());
@@ -137,7 +137,7 @@ impl Vfs {
     }
 
     /// Looks up the stored inode under a name. Fails if removing it would affect an access list.
-    async fn removable(&self, (parent, name): Name<'_>) -> Result<Arc<Inode>> {
+    async fn check_removable(&self, (parent, name): Name<'_>) -> Result<Arc<Inode>> {
         let (inode, lookup) = Box::pin(self.remote_lookup(parent, name, false)).await?;
         if let Some(risk) = self.session.removal_risk(&lookup) {
             return Err(Error::Access(risk));
@@ -146,7 +146,7 @@ impl Vfs {
     }
 
     /// The source and target inodes of a rename. Fails if it would affect an access list.
-    async fn movable(
+    async fn check_movable(
         &self,
         from: Name<'_>,
         to: Name<'_>,

@@ -156,8 +156,8 @@ impl Vfs {
         {
             self.notify(error.to_string());
         }
-        if let Some(suspicion) = FailureKind::of(error) {
-            self.session.report(suspicion).await;
+        if let Some(failure_kind) = FailureKind::of(error) {
+            self.session.report(failure_kind).await;
         }
         errno
     }

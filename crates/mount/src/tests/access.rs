@@ -7,15 +7,15 @@ use super::*;
 async fn removals_and_renames_keep_access_lists() {
     let world = World::new().await;
     world.team().await;
-    let m = Machine::mount(&world.ada, "/", Mode::Default).await;
+    let machine = Machine::mount(&world.ada, "/", Mode::Default).await;
     for directory in ["ada/p/hr", "ada/p/hr/sub", "ada/p/empty", "ada/site", "ada/q", "ada/q/hr"] {
-        m.mkdir(directory).await.unwrap();
+        machine.mkdir(directory).await.unwrap();
     }
     for directory in ["ada/plain", "team/hr", "team/all"] {
-        m.mkdir(directory).await.unwrap();
+        machine.mkdir(directory).await.unwrap();
     }
     for file in ["ada/p/hr/pay", "ada/p/secret", "ada/note", "ada/new", "team/hr/pay"] {
-        m.write(file, REPLACE, b"text").await.unwrap();
+        machine.write(file, REPLACE, b"text").await.unwrap();
     }
     for item in ["/ada/p/hr", "/ada/p/empty", "/ada/p/secret", "/ada/q/hr", "/team/hr"] {
         world.restrict(item).await;
@@ -23,15 +23,15 @@ async fn removals_and_renames_keep_access_lists() {
     for item in ["/ada/site", "/ada/note"] {
         world.share(item).await;
     }
-    let _uncommitted = m.open("ada/p/hr/draft", REPLACE).await.unwrap();
+    let _uncommitted = machine.open("ada/p/hr/draft", REPLACE).await.unwrap();
 
     for directory in ["ada/p/empty", "ada/site"] {
-        assert_eq!(m.rmdir(directory).await, Err(Errno::EBUSY), "{directory}");
+        assert_eq!(machine.rmdir(directory).await, Err(Errno::EBUSY), "{directory}");
     }
     for file in ["ada/p/secret", "ada/note"] {
-        assert_eq!(m.unlink(file).await, Err(Errno::EBUSY), "{file}");
+        assert_eq!(machine.unlink(file).await, Err(Errno::EBUSY), "{file}");
     }
-    let (busy, copy) = (Err(Errno::EBUSY), Err(Errno::EXDEV));
+    let (busy, cross_device) = (Err(Errno::EBUSY), Err(Errno::EXDEV));
     for (from, to, expected) in [
         ("ada/new", "ada/note", busy),
         ("ada/note", "ada/note~", busy),
@@ -43,16 +43,16 @@ async fn removals_and_renames_keep_access_lists() {
         ("ada/q", "team/q", busy),
         ("ada/site", "team/site", busy),
         ("ada/p/hr/pay", "team/pay", busy),
-        ("ada/p/hr/pay", "team/hr/more", copy),
-        ("team/hr/pay", "ada/pay", copy),
-        ("ada/plain", "team/plain", copy),
+        ("ada/p/hr/pay", "team/hr/more", cross_device),
+        ("team/hr/pay", "ada/pay", cross_device),
+        ("ada/plain", "team/plain", cross_device),
         ("ada/p/hr/pay", "ada/p/hr/sub/pay", Ok(())),
         ("ada/p/hr/sub/pay", "ada/pay", Ok(())),
         ("ada/new", "ada/p/new", Ok(())),
         ("ada/q/hr", "ada/p/moved", Ok(())),
         ("ada/site", "ada/website", Ok(())),
     ] {
-        assert_eq!(m.rename(from, to).await, expected, "{from} to {to}");
+        assert_eq!(machine.rename(from, to).await, expected, "{from} to {to}");
     }
     assert!(world.bob.list(&path("/ada/p/moved"), false).await.is_err());
 
@@ -68,61 +68,61 @@ async fn unshared_item_can_be_removed_and_renamed() {
     world.mkdir("/team/hr").await;
     world.restrict("/team/hr").await;
     for root in ["/ada", "/team", "/team/hr"] {
-        let m = Machine::mount(&world.ada, root, Mode::Default).await;
-        m.mkdir("dir").await.unwrap();
+        let machine = Machine::mount(&world.ada, root, Mode::Default).await;
+        machine.mkdir("dir").await.unwrap();
         for file in ["removed", "moved", "saved", "new"] {
-            m.write(file, REPLACE, file.as_bytes()).await.unwrap();
+            machine.write(file, REPLACE, file.as_bytes()).await.unwrap();
         }
         for item in ["dir", "removed", "moved", "saved"] {
             world.share(&format!("{root}/{item}")).await;
             world.unshare(&format!("{root}/{item}")).await;
         }
-        m.rmdir("dir").await.unwrap();
-        m.unlink("removed").await.unwrap();
-        m.rename("moved", "moved~").await.unwrap();
-        m.rename("new", "saved").await.unwrap();
-        assert_eq!(m.read("saved").await.unwrap(), b"new");
+        machine.rmdir("dir").await.unwrap();
+        machine.unlink("removed").await.unwrap();
+        machine.rename("moved", "moved~").await.unwrap();
+        machine.rename("new", "saved").await.unwrap();
+        assert_eq!(machine.read("saved").await.unwrap(), b"new");
 
-        let file = m.open("moved~", APPEND).await.unwrap();
-        m.append(&file, b" on").await.unwrap();
+        let file = machine.open("moved~", APPEND).await.unwrap();
+        machine.append(&file, b" on").await.unwrap();
         world.other.remove(&path(&format!("{root}/moved~")), false).await.unwrap();
-        assert_eq!(m.close(file).await, Ok(()), "it becomes a conflict copy");
+        assert_eq!(machine.close(file).await, Ok(()), "it becomes a conflict copy");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn desktop_trash_folder_is_rejected() {
     let world = World::new().await;
-    let m = Machine::mount(&world.ada, "/ada", Mode::Default).await;
+    let machine = Machine::mount(&world.ada, "/ada", Mode::Default).await;
     for name in [".Trash", ".Trash-1000"] {
-        assert_eq!(m.mkdir(name).await, Err(Errno::EPERM));
+        assert_eq!(machine.mkdir(name).await, Err(Errno::EPERM));
     }
     for name in [".Trash-notes", "p/.Trash-1000"] {
-        m.mkdir(name).await.unwrap();
+        machine.mkdir(name).await.unwrap();
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn conflict_copies_and_orphans_never_gain_readers() {
     let world = World::new().await;
-    let m = Machine::mount(&world.ada, "/ada/p", Mode::Default).await;
+    let machine = Machine::mount(&world.ada, "/ada/p", Mode::Default).await;
     let other = Machine::mount(&world.other, "/ada/p", Mode::Default).await;
-    m.mkdir("hr").await.unwrap();
+    machine.mkdir("hr").await.unwrap();
     for file in ["secret", "hr/pay"] {
-        m.write(file, REPLACE, b"old").await.unwrap();
+        machine.write(file, REPLACE, b"old").await.unwrap();
     }
     for item in ["/ada/p/secret", "/ada/p/hr"] {
         world.restrict(item).await;
     }
     let mut files = Vec::new();
     for name in ["secret", "taken", "hr/pay", "hr/new"] {
-        let file = m.open(name, APPEND).await.unwrap();
-        m.append(&file, b"confidential").await.unwrap();
+        let file = machine.open(name, APPEND).await.unwrap();
+        machine.append(&file, b"confidential").await.unwrap();
         files.push(file);
     }
-    let hr = m.resolve("hr").await.ok().unwrap();
+    let hr = machine.resolve("hr").await.ok().unwrap();
     let sub: FileName = "sub".parse().unwrap();
-    assert!(m.0.lookup(hr, &sub).await.is_err());
+    assert!(machine.0.lookup(hr, &sub).await.is_err());
 
     other.write("taken", REPLACE, b"first").await.unwrap();
     world.restrict("/ada/p/taken").await;
@@ -130,11 +130,11 @@ async fn conflict_copies_and_orphans_never_gain_readers() {
         world.other.remove(&path(item), true).await.unwrap();
     }
     world.mkdir("/ada/p/hr").await;
-    assert!(m.0.mkdir((hr, &sub), 0o755, CALLER).await.is_err());
+    assert!(machine.0.mkdir((hr, &sub), 0o755, CALLER).await.is_err());
     for file in files {
-        assert!(m.close(file).await.is_err());
+        assert!(machine.close(file).await.is_err());
     }
     assert_eq!(world.names("/ada/p").await, ["hr", "taken"]);
     assert_eq!(world.names("/ada/p/hr").await, [""; 0]);
-    assert_eq!(m.unmount().await.len(), 4);
+    assert_eq!(machine.unmount().await.len(), 4);
 }

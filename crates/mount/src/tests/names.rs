@@ -69,17 +69,17 @@ async fn name_reservation_costs_one_unlisted_op() {
 #[tokio::test(start_paused = true)]
 async fn each_conflict_gets_its_own_copy() {
     let world = World::new().await;
-    let m = Machine::mount(&world.ada, "/ada/p", Mode::Default).await;
+    let machine = Machine::mount(&world.ada, "/ada/p", Mode::Default).await;
     for text in ["one", "two"] {
-        let file = m.open("r.odt", EXCLUSIVE).await.unwrap();
-        m.append(&file, text.as_bytes()).await.unwrap();
+        let file = machine.open("r.odt", EXCLUSIVE).await.unwrap();
+        machine.append(&file, text.as_bytes()).await.unwrap();
         world.other.remove(&path("/ada/p/r.odt"), false).await.unwrap();
-        m.close(file).await.unwrap();
+        machine.close(file).await.unwrap();
     }
     let mut copies = Vec::new();
     for name in world.names("/ada/p").await {
         assert!(name.starts_with("r.conflict-2") && name.ends_with(".odt"), "{name}");
-        copies.push(m.read(&name).await.unwrap());
+        copies.push(machine.read(&name).await.unwrap());
     }
     copies.sort();
     assert_eq!(copies, [b"one", b"two"]);
@@ -90,18 +90,18 @@ async fn mount_follows_renamed_root_not_its_replacement() {
     let world = World::new().await;
     world.mkdir("/ada/p/hr").await;
     world.restrict("/ada/p/hr").await;
-    let m = Machine::mount(&world.ada, "/ada/p/hr", Mode::Default).await;
+    let machine = Machine::mount(&world.ada, "/ada/p/hr", Mode::Default).await;
     world.other.rename(&path("/ada/p/hr"), &path("/ada/p/people")).await.unwrap();
-    m.write("one", REPLACE, b"1").await.unwrap();
+    machine.write("one", REPLACE, b"1").await.unwrap();
     world.other.rename(&path("/ada/p/people"), &path("/ada/p/staff")).await.unwrap();
     world.mkdir("/ada/p/people").await;
-    m.write("two", REPLACE, b"2").await.unwrap();
+    machine.write("two", REPLACE, b"2").await.unwrap();
     assert_eq!(world.names("/ada/p/staff").await, ["one", "two"]);
 
     world.other.remove(&path("/ada/p/staff"), true).await.unwrap();
     world.mkdir("/ada/p/staff").await;
-    assert_eq!(m.write("three", REPLACE, b"3").await, Err(Errno::ESTALE));
-    assert_eq!(m.mkdir("four").await, Err(Errno::ESTALE));
+    assert_eq!(machine.write("three", REPLACE, b"3").await, Err(Errno::ESTALE));
+    assert_eq!(machine.mkdir("four").await, Err(Errno::ESTALE));
     assert_eq!(world.names("/ada/p/staff").await, [""; 0]);
 
     let guest = Machine::mount(&world.bob, "/ada/p", Mode::Default).await;
