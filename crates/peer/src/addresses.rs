@@ -20,16 +20,16 @@ fn select_addresses(
     with_loopback: bool,
 ) -> Vec<String> {
     let is_eligible = |interface: &&Interface| {
-        let is_family = listen.is_ipv6() || interface.address.is_ipv4();
+        let matches_family = listen.is_ipv6() || interface.address.is_ipv4();
         let is_allowed = with_loopback || !interface.address.is_loopback();
-        is_family && is_allowed && is_private_network(interface.address)
+        matches_family && is_allowed && is_private_network(interface.address)
     };
-    let mut found: Vec<&Interface> = interfaces.iter().filter(is_eligible).collect();
+    let mut eligible: Vec<&Interface> = interfaces.iter().filter(is_eligible).collect();
     // Tunnels and container bridges are reachable by few peers, so they go last.
-    found
+    eligible
         .sort_by_key(|interface| (interface.kind != InterfaceKind::Network, interface.address));
     let address = |it: &Interface| SocketAddr::new(it.address, listen.port()).to_string();
-    found.into_iter().take(ADDRESSES_PER_PEER).map(address).collect()
+    eligible.into_iter().take(ADDRESSES_PER_PEER).map(address).collect()
 }
 
 #[cfg(test)]

@@ -36,17 +36,17 @@ async fn announce_on_current_network(session: &Session) {
     while !matches!(timeout(RESPONSE_TIMEOUT, session.status()).await, Ok(Ok(_))) {
         sleep(RESPONSE_TIMEOUT).await;
     }
-    let mut own: Option<(Announcement, AnnouncementGuard)> = None;
+    let mut active: Option<(Announcement, AnnouncementGuard)> = None;
     loop {
         if let Some((announcement, reach)) = build_announcement(session).await {
             // The session may have failed over to another gateway.
-            own.take_if(|(announced, _)| *announced != announcement);
-            let name = own.as_ref().map(|(_, own)| own.instance.as_str());
+            active.take_if(|(announced, _)| *announced != announcement);
+            let name = active.as_ref().map(|(_, active)| active.instance.as_str());
             if has_enough_announcers(&announcement, name).await {
-                own = None;
-            } else if own.is_none() {
+                active = None;
+            } else if active.is_none() {
                 match announce(&announcement, &reach) {
-                    Ok(announcing) => own = Some((announcement, announcing)),
+                    Ok(announcing) => active = Some((announcement, announcing)),
                     Err(error) => tracing::debug!(%error, "the cluster is not announced"),
                 }
             }
@@ -60,19 +60,19 @@ async fn announce_on_current_network(session: &Session) {
 async fn has_enough_announcers(announcement: &Announcement, own_name: Option<&str>) -> bool {
     let announcements =
         browse(LISTEN_FOR, |id| *id == announcement.cluster).await.unwrap_or_default();
-    let before = announcements.iter().filter(|it| {
+    let preferred_announcers = announcements.iter().filter(|it| {
         it.announcement == *announcement && own_name.is_none_or(|own| it.instance.as_str() < own)
     });
-    before.count() >= ANNOUNCERS_MAX
+    preferred_announcers.count() >= ANNOUNCERS_MAX
 }
 
 async fn build_announcement(session: &Session) -> Option<(Announcement, Reach)> {
     let (server, server_name) = session.gateway();
     // Resolve the name only to check that it is on this network; receivers resolve it themselves.
     let address = lookup_host(&server).await.ok()?.next()?;
-    let own = source_address_for(address).filter(|_| is_private_network(address.ip()))?;
+    let source_address = source_address_for(address).filter(|_| is_private_network(address.ip()))?;
     let containers = interfaces().into_iter().filter(|it| it.kind == InterfaceKind::Containers);
-    let reach = containers.map(|it| it.address).chain([own]).collect();
+    let reach = containers.map(|it| it.address).chain([source_address]).collect();
     let announcement = Announcement { cluster: session.cluster(), at: server, server_name };
     Some((announcement, Reach::Only(reach)))
 }

@@ -30,17 +30,17 @@ pub(crate) struct Clock(Mutex<Option<(u64, Instant)>>);
 
 impl Clock {
     fn update(&self, time_ms: u64) {
-        let known = Some((time_ms, Instant::now())).filter(|_| time_ms > 0);
-        *self.0.lock() = known;
+        let last_response = Some((time_ms, Instant::now())).filter(|_| time_ms > 0);
+        *self.0.lock() = last_response;
     }
 
     /// The current time for ticket checks: the local clock, and the cluster's in case the local one is wrong.
     pub(crate) fn present(&self) -> Present {
-        let own = coffer_service::clock::since_epoch();
+        let local_time = coffer_service::clock::since_epoch();
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let known = *self.0.lock();
-        let log_unix_ms = known.map(|(time, at)| time.saturating_add(ms(at.elapsed())));
-        Present { own_unix_ms: ms(own), log_unix_ms }
+        let last_response = *self.0.lock();
+        let log_unix_ms = last_response.map(|(time, at)| time.saturating_add(ms(at.elapsed())));
+        Present { own_unix_ms: ms(local_time), log_unix_ms }
     }
 }
 
@@ -77,7 +77,7 @@ impl Heartbeat {
             let files = self.files();
             let is_changed = reported.as_ref() != Some(&files);
             let request = self.request(&addresses, is_changed.then_some(&files), false);
-            let next = match timeout(RESPONSE_TIMEOUT, self.session.heartbeat(request)).await {
+            let delay = match timeout(RESPONSE_TIMEOUT, self.session.heartbeat(request)).await {
                 Ok(Ok(response)) => {
                     self.clock.update(response.time_ms);
                     (reported, is_failing) = (response.known.then_some(files), false);
@@ -104,7 +104,7 @@ impl Heartbeat {
             tokio::select! {
                 // Report a cache change immediately.
                 Ok(()) = self.cache.changed() => {}
-                () = sleep(next) => {}
+                () = sleep(delay) => {}
             }
         }
     }

@@ -22,11 +22,11 @@ const RESTORE_EVERY: Duration = Duration::from_secs(24 * 3600);
 const RESTORE_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
 pub(crate) struct Lending {
-    share: Option<Share>,
+    share: Option<LentStorage>,
     download_bytes_per_second: u64,
 }
 
-struct Share {
+struct LentStorage {
     cache: Arc<ChunkCache>,
     _serving: Serving,
     bytes: u64,
@@ -47,22 +47,22 @@ impl Lending {
     pub(crate) fn open(session: &Session, options: &PeerOptions) -> io::Result<Self> {
         let download_bytes_per_second = options.download_bytes_per_second;
         let lend = options.lend.clone().zip(session.peer_cache());
-        let Some(((bytes, paths), own)) = lend else {
+        let Some(((bytes, paths), peer_cache)) = lend else {
             return Ok(Self { share: None, download_bytes_per_second });
         };
-        let cache = ChunkCache::at(own.dir().join("lent"));
+        let cache = ChunkCache::at(peer_cache.dir().join("lent"));
         let serving =
             cache.serve()?.ok_or_else(|| io::Error::other("locked by another process"))?;
         let state = cache.tidy_lent(bytes, SystemTime::now())?;
         let free = free_bytes(cache.dir());
-        let wanted = bytes.saturating_sub(state.bytes);
-        if wanted > free {
+        let needed_bytes = bytes.saturating_sub(state.bytes);
+        if needed_bytes > free {
             let text = format!(
-                "not enough free space: lending needs {wanted} more bytes, but only {free} are free"
+                "not enough free space: lending needs {needed_bytes} more bytes, but only {free} are free"
             );
             return Err(io::Error::new(io::ErrorKind::StorageFull, text));
         }
-        let share = Share { cache: Arc::new(cache), _serving: serving, bytes, paths, state };
+        let share = LentStorage { cache: Arc::new(cache), _serving: serving, bytes, paths, state };
         Ok(Self { share: Some(share), download_bytes_per_second })
     }
 
@@ -89,16 +89,16 @@ impl Lending {
 
 async fn copy(
     session: &Session,
-    share: &Share,
+    share: &LentStorage,
     rate_limit: u64,
     state: &watch::Sender<CacheState>,
 ) {
     let mut restore_at = Instant::now();
     loop {
-        let restores = Instant::now() >= restore_at;
-        let options = LendOptions { restores, bytes_per_second: rate_limit };
+        let should_restore = Instant::now() >= restore_at;
+        let options = LendOptions { restores: should_restore, bytes_per_second: rate_limit };
         let lent = session.lend(&share.paths, &share.cache, &options).await;
-        if restores {
+        if should_restore {
             let is_temporary = lent.as_ref().is_err_and(ClientError::is_temporary);
             restore_at =
                 Instant::now() + if is_temporary { RESTORE_RETRY_DELAY } else { RESTORE_EVERY };

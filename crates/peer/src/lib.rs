@@ -133,7 +133,7 @@ pub async fn run(
     let listener = listener.map_err(listen_failed)?;
     let address = listener.local_addr().map_err(listen_failed)?;
 
-    let work = shutdown.child();
+    let tasks = shutdown.child();
     let lending = Lending::open(&session, &options).map_err(failed)?;
     let peer_id = Hash::of("coffer/v1/peer", &certificate);
     let clock = Arc::new(Clock::default());
@@ -160,20 +160,20 @@ pub async fn run(
         drain_timeout: DRAIN_TIMEOUT,
         ..ServerLimits::standard()
     };
-    let served = GrpcServer::new(tls, limits).serve(listener, Routes::new(service), work.token());
+    let server = GrpcServer::new(tls, limits).serve(listener, Routes::new(service), tasks.token());
 
-    let (state, known) = watch::channel(CacheState::default());
-    work.spawn("cache", tidy(Arc::clone(&cache), options.cache_bytes, state, work.clone()));
-    work.spawn("served sessions", watch_sessions(session.clone(), sessions, work.clone()));
-    let lent = lending.run(session.clone(), &work);
-    let heartbeat = Heartbeat { session, options, certificate, address, clock, cache: known, lent };
+    let (state, cache_state) = watch::channel(CacheState::default());
+    tasks.spawn("cache", tidy(Arc::clone(&cache), options.cache_bytes, state, tasks.clone()));
+    tasks.spawn("served sessions", watch_sessions(session.clone(), sessions, tasks.clone()));
+    let lent = lending.run(session.clone(), &tasks);
+    let heartbeat = Heartbeat { session, options, certificate, address, clock, cache: cache_state, lent };
     ready(Ready { address });
     let result = tokio::select! {
-        result = heartbeat.run(work.clone()) => result.map_err(PeerError::from),
-        served = served => served.map_err(PeerError::Serve),
+        result = heartbeat.run(tasks.clone()) => result.map_err(PeerError::from),
+        server = server => server.map_err(PeerError::Serve),
     };
-    work.cancel();
-    if let Err(error) = work.drain(DRAIN_TIMEOUT).await {
+    tasks.cancel();
+    if let Err(error) = tasks.drain(DRAIN_TIMEOUT).await {
         tracing::debug!(%error, "some work did not end in time");
     }
     result

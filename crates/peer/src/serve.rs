@@ -71,15 +71,15 @@ impl ChunkService for PeerChunks {
             )
         })?;
         admitted.read(&[id])?;
-        let until = Instant::now() + QUEUE_TIMEOUT;
-        let reading = timeout_at(until, Arc::clone(&self.reading).acquire_owned()).await;
+        let deadline = Instant::now() + QUEUE_TIMEOUT;
+        let reading = timeout_at(deadline, Arc::clone(&self.reading).acquire_owned()).await;
         let Ok(Ok(_reading)) = reading else { return Err(overloaded()) };
         let caches = self.caches.clone();
         let found =
             tokio::task::spawn_blocking(move || caches.iter().find_map(|cache| cache.get(&id)));
         let data = found.await.map_err(|_| overloaded())?.unwrap_or_default();
         let bytes = u32::try_from(data.len()).unwrap_or(u32::MAX);
-        if !self.limit.wait_at_most(bytes, until.duration_since(Instant::now())).await {
+        if !self.limit.wait_at_most(bytes, deadline.duration_since(Instant::now())).await {
             return Err(overloaded());
         }
         let fetched = vec![pb::Fetched { chunk_id: chunk_id.clone(), data: Bytes::from(data) }];

@@ -28,29 +28,29 @@ impl MemberKeys for DescriptorKeys {
 }
 
 /// Checks the callers' sessions until shutdown.
-pub(crate) async fn watch_sessions(session: Session, served: Arc<Sessions>, shutdown: Shutdown) {
-    let mut followed = Instant::now();
+pub(crate) async fn watch_sessions(session: Session, caller_sessions: Arc<Sessions>, shutdown: Shutdown) {
+    let mut last_refresh = Instant::now();
     loop {
-        if followed.elapsed() >= DESCRIPTOR_REFRESH_INTERVAL {
-            followed = Instant::now();
+        if last_refresh.elapsed() >= DESCRIPTOR_REFRESH_INTERVAL {
+            last_refresh = Instant::now();
             if let Err(error) = session.follow_descriptor().await {
                 tracing::debug!(%error, "cannot refresh the cluster descriptor");
             }
         }
-        if check_batch(&session, &served).await && !shutdown.is_cancelled() {
+        if check_batch(&session, &caller_sessions).await && !shutdown.is_cancelled() {
             continue;
         }
         tokio::select! {
             () = shutdown.cancelled() => return,
-            () = served.wanted() => {}
+            () = caller_sessions.wanted() => {}
             () = sleep(POLL_INTERVAL) => {}
         }
     }
 }
 
 /// Checks one batch of sessions. Returns whether more remain.
-async fn check_batch(session: &Session, served: &Sessions) -> bool {
-    let (query, has_more) = served.next_query(Instant::now());
+async fn check_batch(session: &Session, caller_sessions: &Sessions) -> bool {
+    let (query, has_more) = caller_sessions.next_query(Instant::now());
     let callers: Vec<pb::ServedCaller> = query
         .sessions()
         .into_iter()
@@ -65,7 +65,7 @@ async fn check_batch(session: &Session, served: &Sessions) -> bool {
             let void = response.void.into_iter();
             let void: Vec<VoidTickets> =
                 void.map(|it| VoidTickets { session: it.caller, until_ms: it.until_ms }).collect();
-            served.learn(&query, &response.ended, &void, Instant::now());
+            caller_sessions.learn(&query, &response.ended, &void, Instant::now());
             has_more
         }
         Ok(Err(error)) => {
