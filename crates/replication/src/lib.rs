@@ -97,7 +97,7 @@ impl Replicator<'_> {
         let mut positions_of = BTreeMap::new();
         let mut failures = Vec::new();
         for NodeBatch { node, positions } in batches {
-            let bytes: usize = positions.iter().map(|at| chunks[*at].1.len()).sum();
+            let bytes: usize = positions.iter().map(|position| chunks[*position].1.len()).sum();
             let permits = u32::try_from(bytes.max(1)).unwrap_or(u32::MAX);
             // Skip a node with too many bytes in flight. The others may still reach a quorum.
             let Ok(permit) = Arc::clone(&node.in_flight).try_acquire_many_owned(permits) else {
@@ -107,7 +107,7 @@ impl Replicator<'_> {
             };
             let message = pb::PutChunksRequest {
                 ticket: ticket.clone(),
-                chunks: positions.iter().map(|at| chunks[*at].1.clone()).collect(),
+                chunks: positions.iter().map(|position| chunks[*position].1.clone()).collect(),
                 layout_version: self.view.layout_version(),
             };
             let pieces = message.in_pieces();
@@ -126,12 +126,12 @@ impl Replicator<'_> {
         }
         drop(responses);
 
-        let mut collector = self.gathered(chunks.iter().map(|(id, _)| id));
-        let mut answered = false;
+        let mut collector = self.new_receipt_collector(chunks.iter().map(|(id, _)| id));
+        let mut any_responded = false;
         while !collector.all_durable() {
             match incoming.recv().await {
                 Some((node, Ok(stored))) => {
-                    answered = true;
+                    any_responded = true;
                     collector.add(&positions_of[&node], stored);
                 }
                 Some((node, Err(failure))) => {
@@ -139,7 +139,7 @@ impl Replicator<'_> {
                     failures.push(failure);
                 }
                 None if failures.iter().any(is_moved) => return Err(Failure::Moved),
-                None => return Err(select_failure(failures, answered)),
+                None => return Err(select_failure(failures, any_responded)),
             }
         }
         Ok(stored(chunks.iter().map(|(id, _)| id), collector))
@@ -156,12 +156,12 @@ impl Replicator<'_> {
         let mut found: Vec<Bytes> = vec![Bytes::new(); ids.len()];
         let mut tallies: Vec<Tally> =
             ids.iter().map(|id| Tally::empty(self.view.nodes_in_any_layout(id).len())).collect();
-        let (mut failures, mut answered) = (Vec::new(), false);
-        for turn in 0..holders.iter().map(Vec::len).max().unwrap_or(0) {
+        let (mut failures, mut any_responded) = (Vec::new(), false);
+        for attempt in 0..holders.iter().map(Vec::len).max().unwrap_or(0) {
             let mut round: BTreeMap<NodeId, NodeBatch> = BTreeMap::new();
             for (position, nodes) in holders.iter().enumerate() {
                 if found[position].is_empty()
-                    && let Some(node) = nodes.get(turn)
+                    && let Some(node) = nodes.get(attempt)
                 {
                     let batch = round
                         .entry(node.id)
@@ -185,7 +185,7 @@ impl Replicator<'_> {
             for (node, positions, fetched) in futures_util::future::join_all(calls).await {
                 match fetched {
                     Ok(fetched) => {
-                        answered = true;
+                        any_responded = true;
                         for (position, _) in positions.iter().zip(&fetched) {
                             tallies[*position].lack += 1;
                         }
@@ -208,7 +208,7 @@ impl Replicator<'_> {
             bytes.is_empty() && tallies.presence(1) == Presence::Unknown
         };
         if found.iter().zip(&tallies).any(is_unknown) {
-            return Err(select_failure(failures, answered));
+            return Err(select_failure(failures, any_responded));
         }
         Ok(found)
     }
@@ -245,12 +245,12 @@ impl Replicator<'_> {
         }
         drop(responses);
 
-        let mut collector = self.gathered(ids);
-        let (mut failures, mut answered) = (Vec::new(), false);
+        let mut collector = self.new_receipt_collector(ids);
+        let (mut failures, mut any_responded) = (Vec::new(), false);
         while !collector.is_decided() {
             match incoming.recv().await {
                 Some((node, Ok(stored))) => {
-                    answered = true;
+                    any_responded = true;
                     collector.add(&positions_of[&node], stored);
                 }
                 Some((node, Err(failure))) => {
@@ -261,16 +261,16 @@ impl Replicator<'_> {
             }
         }
         let unknown = collector.unknown();
-        if !unknown.is_empty() && (!answered || failures.iter().any(is_caller_error)) {
-            return Err(select_failure(failures, answered));
+        if !unknown.is_empty() && (!any_responded || failures.iter().any(is_caller_error)) {
+            return Err(select_failure(failures, any_responded));
         }
         let unknown = unknown.into_iter().filter_map(|position| u32::try_from(position).ok());
         Ok(pb::RenewReceiptsResponse { unknown: unknown.collect(), stored: stored(ids, collector) })
     }
 
-    fn gathered<'a>(&self, ids: impl IntoIterator<Item = &'a ChunkId>) -> ReceiptCollector {
-        let places = ids.into_iter().map(|id| self.view.places(id).count());
-        ReceiptCollector::new(places, REPLICAS_DURABLE)
+    fn new_receipt_collector<'a>(&self, ids: impl IntoIterator<Item = &'a ChunkId>) -> ReceiptCollector {
+        let holder_counts = ids.into_iter().map(|id| self.view.places(id).count());
+        ReceiptCollector::new(holder_counts, REPLICAS_DURABLE)
     }
 }
 
@@ -342,10 +342,10 @@ fn is_caller_error(failure: &Status) -> bool {
 
 /// Chooses the error to report when there is no quorum, preferring permanent errors to transient ones. An expired proof
 /// is blamed on the node's clock, unless every node reports it and none responded successfully.
-fn select_failure(failures: Vec<Status>, answered: bool) -> Failure {
+fn select_failure(failures: Vec<Status>, any_responded: bool) -> Failure {
     let is_proof_expired =
         |failure: &Status| known_reason(failure) == Some(Reason::SessionProofExpired);
-    let is_proof_valid = answered || !failures.iter().all(is_proof_expired);
+    let is_proof_valid = any_responded || !failures.iter().all(is_proof_expired);
     let is_node_clock_skew = |failure: &Status| is_proof_valid && is_proof_expired(failure);
     let is_final = |failure: &&Status| {
         !is_retryable(failure) && reason_of(failure).is_some() && !is_node_clock_skew(failure)

@@ -18,7 +18,7 @@ pub(crate) enum Presence {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Tally {
     /// Nodes that may hold the chunk, reachable or not.
-    pub(crate) places: usize,
+    pub(crate) possible_holders: usize,
     /// Nodes that reported the chunk present.
     pub(crate) have: usize,
     /// Nodes that reported the chunk absent.
@@ -26,15 +26,15 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    pub(crate) const fn empty(places: usize) -> Self {
-        Self { places, have: 0, lack: 0 }
+    pub(crate) const fn empty(possible_holders: usize) -> Self {
+        Self { possible_holders, have: 0, lack: 0 }
     }
 
     /// Whether at least `quorum` nodes have the chunk.
-    pub(crate) const fn presence(self, enough: usize) -> Presence {
-        if self.have >= enough {
+    pub(crate) const fn presence(self, quorum: usize) -> Presence {
+        if self.have >= quorum {
             Presence::Here
-        } else if self.places.saturating_sub(self.lack) < enough {
+        } else if self.possible_holders.saturating_sub(self.lack) < quorum {
             Presence::NotHere
         } else {
             Presence::Unknown
@@ -44,15 +44,15 @@ impl Tally {
 
 /// Collects receipts for a batch of chunks.
 pub(crate) struct ReceiptCollector {
-    enough: usize,
+    quorum: usize,
     chunks: Vec<(Tally, Vec<Bytes>)>,
 }
 
 impl ReceiptCollector {
     /// `holder_counts` is the number of possible holders of each chunk. A chunk is durable with `quorum` receipts.
-    pub(crate) fn new(places: impl IntoIterator<Item = usize>, enough: usize) -> Self {
-        let nothing = |places| (Tally::empty(places), Vec::new());
-        Self { enough, chunks: places.into_iter().map(nothing).collect() }
+    pub(crate) fn new(holder_counts: impl IntoIterator<Item = usize>, quorum: usize) -> Self {
+        let nothing = |holder_counts| (Tally::empty(holder_counts), Vec::new());
+        Self { quorum, chunks: holder_counts.into_iter().map(nothing).collect() }
     }
 
     /// Records one node's response for the chunks at `positions`. Chunks that it omits count as unanswered.
@@ -87,14 +87,14 @@ impl ReceiptCollector {
 
     /// The receipts for each chunk; none for one that is not known to be durable.
     pub(crate) fn receipts(self) -> impl Iterator<Item = Vec<Bytes>> {
-        let enough = self.enough;
-        self.chunks.into_iter().map(move |(tally, receipts)| match tally.presence(enough) {
+        let quorum = self.quorum;
+        self.chunks.into_iter().map(move |(tally, receipts)| match tally.presence(quorum) {
             Presence::Here => receipts,
             Presence::NotHere | Presence::Unknown => Vec::new(),
         })
     }
 
     fn presences(&self) -> impl Iterator<Item = Presence> {
-        self.chunks.iter().map(|(tally, _)| tally.presence(self.enough))
+        self.chunks.iter().map(|(tally, _)| tally.presence(self.quorum))
     }
 }

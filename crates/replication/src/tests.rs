@@ -68,7 +68,7 @@ fn missing_response_does_not_count_as_absent() {
         (2, 1, Presence::Here, Presence::Here),
         (3, 0, Presence::Here, Presence::Here),
     ] {
-        let tally = Tally { places: 3, have, lack };
+        let tally = Tally { possible_holders: 3, have, lack };
         assert_eq!((tally.presence(1), tally.presence(2)), (copy, durable), "{tally:?}");
     }
 }
@@ -201,7 +201,7 @@ impl Nodes {
     }
 
     /// The outcomes of a put, a get and a renewal when the nodes behave as given.
-    async fn ask(&self, behaviours: [Behaviour; 3]) -> (Put, Get, Renewal) {
+    async fn run_operations(&self, behaviours: [Behaviour; 3]) -> (Put, Get, Renewal) {
         *self.behaviours.lock() = behaviours;
         let proof = BinaryMetadataValue::from_bytes(b"proof");
         let (view, ticket, tasks) = (&self.view, Bytes::new(), Shutdown::new());
@@ -282,7 +282,7 @@ async fn all_response_combinations_distinguish_absent_from_unknown() {
                     _ => Renewal::Unknown,
                 };
                 assert_eq!(
-                    nodes.ask(behaviours).await,
+                    nodes.run_operations(behaviours).await,
                     (have >= 2, get, renewal),
                     "{behaviours:?}"
                 );
@@ -298,9 +298,9 @@ async fn renewal_does_not_wait_for_hung_node() {
     let replicator = Replicator { view: &nodes.view, proof: &proof };
     let (id, tasks) = (chunk(b"one").0, Shutdown::new());
     for (others, is_present) in [(Behaviour::Has, true), (Behaviour::Lacks, false)] {
-        for hangs in 0..3 {
+        for hung_node in 0..3 {
             let mut behaviours = [others; 3];
-            behaviours[hangs] = Behaviour::Hangs;
+            behaviours[hung_node] = Behaviour::Hangs;
             *nodes.behaviours.lock() = behaviours;
             let renewed =
                 replicator.renew(&Bytes::new(), &[id], &tasks, Arc::new(())).await.unwrap();
@@ -321,6 +321,6 @@ async fn unreachable_holder_counts_as_unknown() {
         behaviours: Arc::clone(&all.behaviours),
         view: View::new(layout, Vec::new(), known),
     };
-    let answers = nodes.ask([Behaviour::Lacks; 3]).await;
+    let answers = nodes.run_operations([Behaviour::Lacks; 3]).await;
     assert_eq!(answers, (false, Get::Unavailable, Renewal::NotHere));
 }

@@ -25,8 +25,8 @@ impl Connections {
     }
 
     pub(crate) fn next(&self) -> Channel {
-        let at = self.next.fetch_add(1, Ordering::Relaxed) % self.channels.len();
-        self.channels[at].clone()
+        let index = self.next.fetch_add(1, Ordering::Relaxed) % self.channels.len();
+        self.channels[index].clone()
     }
 }
 
