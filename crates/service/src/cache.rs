@@ -75,8 +75,8 @@ impl<K: Hash + Eq + Clone, V: Clone> BoundedCache<K, V> {
 
     /// Inserts a value that expires at `expires` or after the cache's TTL, whichever is earlier.
     pub fn insert_until(&self, key: K, value: V, expires: Instant) {
-        let own = self.ttl.and_then(|ttl| Instant::now().checked_add(ttl));
-        let expires = Some(own.map_or(expires, |own| own.min(expires)));
+        let ttl_expiry = self.ttl.and_then(|ttl| Instant::now().checked_add(ttl));
+        let expires = Some(ttl_expiry.map_or(expires, |ttl_expiry| ttl_expiry.min(expires)));
         self.lock().insert(key, Entry { value, expires }, self.generation_max);
     }
 

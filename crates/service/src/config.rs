@@ -140,11 +140,11 @@ pub fn read<T>(
     build: impl FnOnce(&Reader<'_>) -> T,
 ) -> Result<T, ConfigError> {
     let text = file.map_or_else(|| Ok(String::new()), read_text)?;
-    let folder = file.and_then(Path::parent);
+    let base_dir = file.and_then(Path::parent);
     let variables = std::env::vars_os().map(|(name, value)| {
         (name.to_string_lossy().into_owned(), value.to_string_lossy().into_owned())
     });
-    parse_in(folder, &text, variables, env_prefix, build).map_err(|error| match (error, file) {
+    parse_in(base_dir, &text, variables, env_prefix, build).map_err(|error| match (error, file) {
         (ConfigError::Syntax { reason }, Some(file)) => {
             let hint = whitespace_hint(&text).unwrap_or_default();
             ConfigError::Syntax { reason: format!("{}: {reason}{hint}", file.display()) }
@@ -164,7 +164,7 @@ pub fn parse<T>(
 }
 
 fn parse_in<T>(
-    folder: Option<&Path>,
+    base_dir: Option<&Path>,
     text: &str,
     variables: impl IntoIterator<Item = (String, String)>,
     env_prefix: &str,
@@ -173,13 +173,13 @@ fn parse_in<T>(
     let mut table: Table = text.parse().map_err(|error: toml::de::Error| ConfigError::Syntax {
         reason: error.to_string().trim_end().to_owned(),
     })?;
-    let mut context = ReadContext { folder: folder.map(Path::to_owned), ..ReadContext::default() };
+    let mut context = ReadContext { folder: base_dir.map(Path::to_owned), ..ReadContext::default() };
     let prefix = format!("{env_prefix}{LEVEL_SEPARATOR}");
     // Sorted, so that errors are always reported in the same order.
     let variables: BTreeMap<_, _> =
         variables.into_iter().filter(|(name, _)| name.starts_with(&prefix)).collect();
     for (name, value) in variables {
-        overlay(&mut table, &name, &name[prefix.len()..], value, &mut context);
+        apply_env_override(&mut table, &name, &name[prefix.len()..], value, &mut context);
     }
     let reader = Reader {
         table: &table,
@@ -204,8 +204,8 @@ fn read_text(path: &Path) -> Result<String, ConfigError> {
     }
     let text = decode_text(fs::read(path).map_err(failed)?);
     text.map_err(|line| {
-        let what = format!("line {line} is not valid UTF-8; save the file as UTF-8");
-        failed(io::Error::new(io::ErrorKind::InvalidData, what))
+        let message = format!("line {line} is not valid UTF-8; save the file as UTF-8");
+        failed(io::Error::new(io::ErrorKind::InvalidData, message))
     })
 }
 
@@ -238,7 +238,7 @@ fn whitespace_hint(text: &str) -> Option<String> {
 }
 
 /// Applies one environment variable to the table.
-fn overlay(
+fn apply_env_override(
     table: &mut Table,
     variable: &str,
     levels: &str,
@@ -318,18 +318,18 @@ impl<'t> Reader<'t> {
 
     /// A required IP address and port to listen on.
     pub fn socket_addr(&self, key: &str) -> SocketAddr {
-        self.required(key, ADDRESS, RawValue::parsed)
+        self.required(key, EXPECTED_SOCKET_ADDR, RawValue::parsed)
             .unwrap_or_else(|| SocketAddr::from(([0, 0, 0, 0], 0)))
     }
 
     /// A required `host:port` to connect to.
     pub fn host_port(&self, key: &str) -> String {
-        self.required(key, HOST_PORT, |found| host_port(found.text()?)).unwrap_or_default()
+        self.required(key, EXPECTED_HOST_PORT, |found| host_port(found.text()?)).unwrap_or_default()
     }
 
     /// An optional `host:port`.
     pub fn optional_host_port(&self, key: &str) -> Option<String> {
-        self.optional(key, HOST_PORT, |found| host_port(found.text()?))
+        self.optional(key, EXPECTED_HOST_PORT, |found| host_port(found.text()?))
     }
 
     /// A list of `host:port` addresses; empty if absent.
@@ -351,26 +351,26 @@ impl<'t> Reader<'t> {
     fn resolve_path(&self, key: &str, path: String) -> PathBuf {
         let from_variable = self.context.variables.contains_key(&self.full_key(key));
         match &self.context.folder {
-            Some(folder) if !from_variable => folder.join(path),
+            Some(base_dir) if !from_variable => base_dir.join(path),
             _ => path.into(),
         }
     }
 
     /// An optional integer in `range`.
     pub fn u64_in(&self, key: &str, range: RangeInclusive<u64>, default: u64) -> u64 {
-        self.optional(key, &number_in(&range), |found| found.number().filter(|n| range.contains(n)))
+        self.optional(key, &describe_number_range(&range), |found| found.number().filter(|n| range.contains(n)))
             .unwrap_or(default)
     }
 
     /// A required integer in `range`.
     pub fn required_u64_in(&self, key: &str, range: RangeInclusive<u64>) -> u64 {
-        self.required(key, &number_in(&range), |found| found.number().filter(|n| range.contains(n)))
+        self.required(key, &describe_number_range(&range), |found| found.number().filter(|n| range.contains(n)))
             .unwrap_or(*range.start())
     }
 
     /// A size: an integer number of bytes, or a string that [`units::size`] accepts.
     pub fn bytes_size(&self, key: &str, range: RangeInclusive<u64>, default: u64) -> u64 {
-        self.optional(key, &size_in(&range), |found| found.bytes().filter(|n| range.contains(n)))
+        self.optional(key, &describe_size_range(&range), |found| found.bytes().filter(|n| range.contains(n)))
             .unwrap_or(default)
     }
 
@@ -534,11 +534,11 @@ impl<'t> Reader<'t> {
     /// The keys to report for an unknown entry: its nested keys that environment variables set, or else the entry's own
     /// key.
     fn unknown_keys(&self, key: &str, value: &Value) -> Vec<String> {
-        let full = self.full_key(key);
-        let child = format!("{full}.");
-        let set: Vec<_> =
-            self.context.variables.keys().filter(|set| set.starts_with(&child)).cloned().collect();
-        if value.is_table() && !set.is_empty() { set } else { vec![full] }
+        let full_key_name = self.full_key(key);
+        let child_prefix = format!("{full_key_name}.");
+        let overridden_keys: Vec<_> =
+            self.context.variables.keys().filter(|overridden_keys| overridden_keys.starts_with(&child_prefix)).cloned().collect();
+        if value.is_table() && !overridden_keys.is_empty() { overridden_keys } else { vec![full_key_name] }
     }
 
     fn full_key(&self, key: &str) -> String {
@@ -546,8 +546,8 @@ impl<'t> Reader<'t> {
     }
 }
 
-const ADDRESS: &str = "an IP address with a port, such as \"0.0.0.0:7443\"";
-const HOST_PORT: &str = "a host with a port, such as \"node-0.example:7443\"";
+const EXPECTED_SOCKET_ADDR: &str = "an IP address with a port, such as \"0.0.0.0:7443\"";
+const EXPECTED_HOST_PORT: &str = "a host with a port, such as \"node-0.example:7443\"";
 
 /// A raw value. Values from environment variables are always strings and may need parsing.
 #[derive(Clone, Copy)]
@@ -607,9 +607,9 @@ impl<'a> RawValue<'a> {
 }
 
 /// The units in which error messages show limits.
-const SIZES: [(&str, u64); 5] =
+const SIZE_UNITS: [(&str, u64); 5] =
     [("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40), ("B", 1)];
-const TIMES: [(&str, u64); 5] =
+const TIME_UNITS: [(&str, u64); 5] =
     [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 
 fn non_empty_string(found: RawValue<'_>) -> Option<String> {
@@ -631,18 +631,18 @@ pub fn host_port(text: &str) -> Option<String> {
     (is_valid_host && is_valid_port).then(|| text.to_owned())
 }
 
-fn number_in(range: &RangeInclusive<u64>) -> String {
+fn describe_number_range(range: &RangeInclusive<u64>) -> String {
     format!("a whole number from {} to {}", range.start(), range.end())
 }
 
-fn size_in(range: &RangeInclusive<u64>) -> String {
+fn describe_size_range(range: &RangeInclusive<u64>) -> String {
     let (start, end) =
-        (format_in_units(*range.start(), &SIZES), format_in_units(*range.end(), &SIZES));
+        (format_in_units(*range.start(), &SIZE_UNITS), format_in_units(*range.end(), &SIZE_UNITS));
     format!("a size from {start} to {end}, such as \"256MiB\"")
 }
 
 fn format_ms(ms: u64) -> String {
-    format_in_units(ms, &TIMES)
+    format_in_units(ms, &TIME_UNITS)
 }
 
 /// Formats a number in the largest unit that divides it.
@@ -661,7 +661,7 @@ fn display_value(value: &Value) -> String {
         value => {
             let text = value.to_string();
             match text.char_indices().nth(DISPLAY_CHARS_MAX) {
-                Some((at, _)) => format!("{}...", &text[..at]),
+                Some((offset, _)) => format!("{}...", &text[..offset]),
                 None => text,
             }
         }
@@ -675,8 +675,8 @@ fn edit_distance(one: &str, other: &str) -> usize {
     for (i, letter) in one.chars().enumerate() {
         let mut diagonal = row[0];
         row[0] = i + 1;
-        for (j, against) in other.iter().enumerate() {
-            let replaced = diagonal + usize::from(letter != *against);
+        for (j, other_letter) in other.iter().enumerate() {
+            let replaced = diagonal + usize::from(letter != *other_letter);
             diagonal = row[j + 1];
             row[j + 1] = replaced.min(row[j] + 1).min(diagonal + 1);
         }

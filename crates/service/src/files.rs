@@ -36,9 +36,9 @@ pub fn remove_unfinished(path: &Path) -> io::Result<()> {
     let prefix = format!(".{name}.");
     for entry in fs::read_dir(parent_of(path))? {
         let entry = entry?;
-        let found = entry.file_name();
-        let found = found.to_string_lossy();
-        if found.starts_with(&prefix) && found.ends_with(TEMP_SUFFIX) {
+        let entry_name = entry.file_name();
+        let entry_name = entry_name.to_string_lossy();
+        if entry_name.starts_with(&prefix) && entry_name.ends_with(TEMP_SUFFIX) {
             fs::remove_file(entry.path())?;
         }
     }

@@ -17,14 +17,14 @@ static LOOKUPS: Semaphore = Semaphore::const_new(LOOKUPS_MAX);
 
 /// Connects to the first reachable address of `host:port`.
 pub async fn connect(address: &str) -> io::Result<TcpStream> {
-    let found: Vec<SocketAddr> = match address.parse() {
+    let resolved: Vec<SocketAddr> = match address.parse() {
         Ok(address) => vec![address],
         Err(_) => {
             let name = address.to_owned();
             run_lookup(move || name.to_socket_addrs().map(Iterator::collect)).await?
         }
     };
-    let stream = TcpStream::connect(found.as_slice()).await?;
+    let stream = TcpStream::connect(resolved.as_slice()).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
@@ -36,9 +36,9 @@ async fn run_lookup<T: Send + 'static>(
     let permit = LOOKUPS.acquire().await.map_err(io::Error::other)?;
     // Hold the permit until the lookup ends, even if the caller has gone.
     let task = move || {
-        let found = lookup();
+        let resolved = lookup();
         drop(permit);
-        found
+        resolved
     };
     spawn_blocking(task).await.map_err(io::Error::other)?
 }
@@ -71,7 +71,7 @@ mod tests {
         let runtime =
             Builder::new_multi_thread().max_blocking_threads(LOOKUPS_MAX + 1).enable_all().build();
         let runtime = runtime.unwrap();
-        let (answers, name_server) = mpsc::channel::<()>();
+        let (unblock_lookups, name_server) = mpsc::channel::<()>();
         let name_server = std::sync::Arc::new(parking_lot::Mutex::new(name_server));
         runtime.block_on(async {
             for _ in 0..2 * LOOKUPS_MAX {
@@ -86,6 +86,6 @@ mod tests {
             let written = timeout(Duration::from_secs(20), spawn_blocking(|| "written"));
             assert_eq!(written.await.unwrap().unwrap(), "written");
         });
-        drop(answers);
+        drop(unblock_lookups);
     }
 }

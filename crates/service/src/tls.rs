@@ -30,8 +30,8 @@ use zeroize::Zeroizing;
 pub const RELOAD_EVERY: Duration = Duration::from_secs(10);
 
 /// Attempts to load a certificate and key that do not match, before that is an error.
-const PAIR_TRIES: u32 = 5;
-const PAIR_DELAY: Duration = Duration::from_millis(50);
+const KEY_MISMATCH_ATTEMPTS: u32 = 5;
+const KEY_MISMATCH_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The ALPN ID of HTTP/2.
 const ALPN: &[u8] = b"h2";
@@ -107,7 +107,7 @@ pub enum ClientAuth {
 
 /// A client configuration with a client certificate.
 pub fn client_config(files: &TlsFiles) -> Result<ClientConfig, TlsError> {
-    Material::read(files)?.client(files)
+    PemContents::read(files)?.client(files)
 }
 
 /// A client configuration without a client certificate, which trusts only the given CAs.
@@ -208,10 +208,10 @@ impl Validity {
 pub struct LiveTls {
     files: TlsFiles,
     auth: ClientAuth,
-    current: Mutex<Loaded>,
+    current: Mutex<LoadedConfigs>,
 }
 
-struct Loaded {
+struct LoadedConfigs {
     stamps: FileStamps,
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
@@ -223,11 +223,11 @@ impl LiveTls {
     pub fn load(files: TlsFiles, auth: ClientAuth) -> Result<Arc<Self>, TlsError> {
         let mut tries = 1;
         let loaded = loop {
-            match Loaded::read(&files, auth) {
+            match LoadedConfigs::read(&files, auth) {
                 // The certificate and key may be in the middle of being replaced.
-                Err(TlsError::Pair { .. }) if tries < PAIR_TRIES => {
+                Err(TlsError::Pair { .. }) if tries < KEY_MISMATCH_ATTEMPTS => {
                     tries += 1;
-                    std::thread::sleep(PAIR_DELAY);
+                    std::thread::sleep(KEY_MISMATCH_RETRY_DELAY);
                 }
                 read => break read?,
             }
@@ -264,7 +264,7 @@ impl LiveTls {
         if self.lock().stamps == FileStamps::of(&self.files)? {
             return Ok(false);
         }
-        let loaded = Loaded::read(&self.files, self.auth)?;
+        let loaded = LoadedConfigs::read(&self.files, self.auth)?;
         *self.lock() = loaded;
         Ok(true)
     }
@@ -305,7 +305,7 @@ impl LiveTls {
         }
     }
 
-    fn lock(&self) -> parking_lot::MutexGuard<'_, Loaded> {
+    fn lock(&self) -> parking_lot::MutexGuard<'_, LoadedConfigs> {
         self.current.lock()
     }
 }
@@ -319,11 +319,11 @@ impl fmt::Debug for LiveTls {
     }
 }
 
-impl Loaded {
+impl LoadedConfigs {
     fn read(files: &TlsFiles, auth: ClientAuth) -> Result<Self, TlsError> {
         // Stat before reading, so that the next check detects a concurrent change.
         let stamps = FileStamps::of(files)?;
-        let material = Material::read(files)?;
+        let material = PemContents::read(files)?;
         let validity = material.validity();
         let authorities = material.authorities.iter().filter_map(Validity::of);
         let authority_end_ms = authorities.map(|it| it.end_ms).max();
@@ -340,22 +340,22 @@ struct FileStamps([(u64, u64, i64, i64); 3]);
 impl FileStamps {
     fn of(files: &TlsFiles) -> Result<Self, TlsError> {
         let stamp = |path: &PathBuf| {
-            let found = fs::metadata(path)
+            let metadata = fs::metadata(path)
                 .map_err(|source| TlsError::Read { path: path.clone(), source })?;
-            Ok((found.ino(), found.len(), found.mtime(), found.mtime_nsec()))
+            Ok((metadata.ino(), metadata.len(), metadata.mtime(), metadata.mtime_nsec()))
         };
         Ok(Self([stamp(&files.ca)?, stamp(&files.certificate)?, stamp(&files.key)?]))
     }
 }
 
 /// The parsed contents of the files.
-struct Material {
+struct PemContents {
     authorities: Vec<CertificateDer<'static>>,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 }
 
-impl Material {
+impl PemContents {
     fn read(files: &TlsFiles) -> Result<Self, TlsError> {
         Ok(Self {
             authorities: read_certificates(&files.ca)?,

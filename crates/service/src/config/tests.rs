@@ -218,9 +218,9 @@ fn syntax_and_read_errors_are_reported() {
         error.starts_with("the configuration is not valid TOML: ") && error.contains("line 1"),
         "{error}"
     );
-    let absent = read(Some(Path::new("/nonexistent/coffer.toml")), "T", build).unwrap_err();
+    let missing_file_error = read(Some(Path::new("/nonexistent/coffer.toml")), "T", build).unwrap_err();
     assert!(
-        matches!(absent, ConfigError::Read { .. }) && absent.to_string().contains("coffer.toml")
+        matches!(missing_file_error, ConfigError::Read { .. }) && missing_file_error.to_string().contains("coffer.toml")
     );
 }
 
@@ -243,8 +243,8 @@ fn relative_paths_resolve_against_file_directory() {
     let read = |reader: &Reader<'_>| {
         ["relative", "absolute", "variable"].map(|key| reader.path(key).display().to_string())
     };
-    let found = parse_in(Some(Path::new("/etc/coffer")), text, variables, "T", read).unwrap();
-    assert_eq!(found, ["/etc/coffer/tls/key", "/tls/key", "other/key"]);
+    let paths = parse_in(Some(Path::new("/etc/coffer")), text, variables, "T", read).unwrap();
+    assert_eq!(paths, ["/etc/coffer/tls/key", "/tls/key", "other/key"]);
 }
 
 /// Accepts UTF-8 and UTF-16 with byte order marks, and explains other encodings and stray whitespace.
@@ -262,19 +262,19 @@ fn common_file_encodings_are_accepted() {
     };
     let text = "# für uns\r\nname = \"büro\"\r\n";
     let units: Vec<u16> = text.encode_utf16().collect();
-    let little = units.iter().flat_map(|unit| unit.to_le_bytes());
-    let big = units.iter().flat_map(|unit| unit.to_be_bytes());
-    let saved: [Vec<u8>; 4] = [
+    let utf16_le = units.iter().flat_map(|unit| unit.to_le_bytes());
+    let utf16_be = units.iter().flat_map(|unit| unit.to_be_bytes());
+    let encodings: [Vec<u8>; 4] = [
         text.into(),
         [b"\xef\xbb\xbf", text.as_bytes()].concat(),
-        [0xff, 0xfe].into_iter().chain(little).collect(),
-        [0xfe, 0xff].into_iter().chain(big).collect(),
+        [0xff, 0xfe].into_iter().chain(utf16_le).collect(),
+        [0xfe, 0xff].into_iter().chain(utf16_be).collect(),
     ];
-    for bytes in saved {
+    for bytes in encodings {
         assert_eq!(read(&bytes).as_deref(), Ok("büro"), "{bytes:?}");
     }
-    let latin = read(b"name = \"office\"\n# f\xfcr uns\n").unwrap_err();
-    assert!(latin.contains("line 2 ") && latin.contains("UTF-8"), "{latin}");
-    let blank = read("name =\u{a0}\"office\"\n".as_bytes()).unwrap_err();
-    assert!(blank.contains("config.toml") && blank.contains("U+00A0"), "{blank}");
+    let latin1_error = read(b"name = \"office\"\n# f\xfcr uns\n").unwrap_err();
+    assert!(latin1_error.contains("line 2 ") && latin1_error.contains("UTF-8"), "{latin1_error}");
+    let whitespace_error = read("name =\u{a0}\"office\"\n".as_bytes()).unwrap_err();
+    assert!(whitespace_error.contains("config.toml") && whitespace_error.contains("U+00A0"), "{whitespace_error}");
 }

@@ -25,7 +25,7 @@ impl std::error::Error for UnitError {}
 pub fn size(text: &str) -> Result<u64, UnitError> {
     let error = |hint: &str| UnitError(format!("invalid size '{text}': {hint}"));
     let syntax = || error("use a number of bytes, or a number and a unit, such as 500M or 1.5G");
-    let (number, unit) = Number::split(unsigned(text)).ok_or_else(syntax)?;
+    let (number, unit) = Number::split(strip_plus_sign(text)).ok_or_else(syntax)?;
     let shift = match unit.to_ascii_lowercase().as_str() {
         "" | "b" | "ib" if number.fraction.is_empty() => 0,
         "k" | "kb" | "kib" => 10,
@@ -44,7 +44,7 @@ pub fn size(text: &str) -> Result<u64, UnitError> {
 pub fn duration(text: &str) -> Result<Duration, UnitError> {
     let error = |hint: &str| UnitError(format!("invalid duration '{text}': {hint}"));
     let syntax = || error("use a number and a unit, such as 30s, 12h or 2w");
-    let mut rest = unsigned(text);
+    let mut rest = strip_plus_sign(text);
     let mut total_ms: u64 = 0;
     loop {
         let (number, after) = Number::split(rest).ok_or_else(syntax)?;
@@ -98,7 +98,7 @@ impl<'a> Number<'a> {
     }
 }
 
-fn unsigned(text: &str) -> &str {
+fn strip_plus_sign(text: &str) -> &str {
     let text = text.trim();
     text.strip_prefix('+').unwrap_or(text)
 }

@@ -197,7 +197,7 @@ fn prepare(
     servers: &[(&str, &str)],
     tls: ClientTls,
     options: &ChannelOptions,
-) -> Result<(Endpoint, Arc<Target>), ChannelError> {
+) -> Result<(Endpoint, Arc<ConnectTarget>), ChannelError> {
     let none = || ChannelError::InvalidAddress { addr: String::new() };
     let endpoints: Vec<Endpoint> =
         servers.iter().map(|(addr, _)| endpoint_of(addr)).collect::<Result<_, _>>()?;
@@ -235,7 +235,7 @@ fn prepare(
     };
     // Start at a random server to spread the load of clients that share a list.
     let first = RandomState::new().hash_one(0) % servers.len() as u64;
-    let target = Arc::new(Target {
+    let target = Arc::new(ConnectTarget {
         servers,
         next: AtomicUsize::new(usize::try_from(first).unwrap_or(0)),
         tls,
@@ -258,7 +258,7 @@ fn endpoint_of(addr: &str) -> Result<Endpoint, ChannelError> {
 }
 
 /// The servers that a channel connects to.
-struct Target {
+struct ConnectTarget {
     servers: Vec<(String, ServerName<'static>)>,
     /// Index of the server to try next.
     next: AtomicUsize,
@@ -267,14 +267,14 @@ struct Target {
     progress: Option<Progress>,
 }
 
-impl Target {
+impl ConnectTarget {
     /// Tries one server, and stays with it on success. `next` advances before the attempt, because a timeout drops this
     /// future.
     async fn connect(&self) -> io::Result<TlsStream<Metered>> {
-        let at = self.next.fetch_add(1, Ordering::Relaxed) % self.servers.len();
-        let (addr, name) = &self.servers[at];
+        let index = self.next.fetch_add(1, Ordering::Relaxed) % self.servers.len();
+        let (addr, name) = &self.servers[index];
         let stream = self.connect_to(addr, name).await?;
-        self.next.store(at, Ordering::Relaxed);
+        self.next.store(index, Ordering::Relaxed);
         Ok(stream)
     }
 
@@ -307,11 +307,11 @@ struct WrongPeer {
 pub struct ChannelPool {
     tls: ClientTls,
     options: ChannelOptions,
-    channels: BoundedCache<Key, Channel>,
+    channels: BoundedCache<PoolKey, Channel>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Key {
+struct PoolKey {
     addr: String,
     server_name: String,
     expected_process: Option<ProcessId>,
@@ -349,7 +349,7 @@ impl ChannelPool {
         server_name: &str,
         peer: Option<ProcessId>,
     ) -> Result<Channel, ChannelError> {
-        let key = Key {
+        let key = PoolKey {
             addr: addr.to_owned(),
             server_name: server_name.to_owned(),
             expected_process: peer.clone(),

@@ -7,12 +7,12 @@ use crate::config::{Reader, host_port};
 
 /// One override, `OLD=NEW`, both `host:port`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Move {
+struct AddressOverride {
     previous: String,
     present: String,
 }
 
-impl FromStr for Move {
+impl FromStr for AddressOverride {
     type Err = ();
 
     fn from_str(text: &str) -> Result<Self, ()> {
@@ -23,7 +23,7 @@ impl FromStr for Move {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Moved(Vec<Move>);
+pub struct Moved(Vec<AddressOverride>);
 
 impl Moved {
     /// Reads the optional `moved` key.
@@ -53,9 +53,9 @@ mod tests {
         assert_eq!(moved.present("10.0.0.1:7421"), "one.example:8421");
         assert_eq!(moved.present("[fd00::1]:1"), "[fd00::2]:1");
         assert_eq!(moved.present("10.0.0.1:7422"), "10.0.0.1:7422");
-        for wrong in ["10.0.0.1:7421", "10.0.0.1=10.1.0.1", "=", "a:1=b:0"] {
-            let result = parse(&format!("moved = [{wrong:?}]"), [], "T", Moved::read);
-            assert!(matches!(result, Err(ConfigError::Faults(_))), "{wrong}");
+        for invalid in ["10.0.0.1:7421", "10.0.0.1=10.1.0.1", "=", "a:1=b:0"] {
+            let result = parse(&format!("moved = [{invalid:?}]"), [], "T", Moved::read);
+            assert!(matches!(result, Err(ConfigError::Faults(_))), "{invalid}");
         }
     }
 }

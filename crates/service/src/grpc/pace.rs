@@ -128,8 +128,8 @@ impl Traffic {
             (state.sent, state.sent_since) = (0, now);
         }
         let is_progressing = now.duration_since(state.sent_since) < stall;
-        let longest = state.unconsumed.values().map(|since| now.duration_since(*since)).max();
-        match longest.unwrap_or_default() {
+        let longest_wait = state.unconsumed.values().map(|since| now.duration_since(*since)).max();
+        match longest_wait.unwrap_or_default() {
             waited if waited >= self.limits.response_timeout => ConnectionHealth::Stalled,
             waited if waited >= stall && !is_progressing => ConnectionHealth::Stalled,
             _ => ConnectionHealth::Active,
@@ -236,20 +236,20 @@ impl fmt::Debug for ResponseGuard {
     }
 }
 
-/// Keeps `held` until the client has consumed the whole response or disconnected. Otherwise a permit is released when
+/// Keeps `guard` until the client has consumed the whole response or disconnected. Otherwise a permit is released when
 /// the handler returns, while a slow client keeps the response in memory.
-pub fn hold_until_consumed(response: &mut Extensions, held: impl Any + Send + Sync) {
-    response.insert(ResponseGuard(Arc::new(held)));
+pub fn hold_until_consumed(response: &mut Extensions, guard: impl Any + Send + Sync) {
+    response.insert(ResponseGuard(Arc::new(guard)));
 }
 
 /// The longest pause allowed between a call's messages. If unset, the timeout within a message applies.
 #[derive(Clone, Debug, Default)]
-struct Pauses(Arc<OnceLock<Duration>>);
+struct AllowedPause(Arc<OnceLock<Duration>>);
 
 /// Lets the client pause for up to `pause_max` before each message. A streaming handler must call this before it reads
 /// the first one.
 pub fn allow_pauses<T>(request: &tonic::Request<T>, pause_max: Duration) {
-    if let Some(Pauses(pauses)) = request.extensions().get() {
+    if let Some(AllowedPause(pauses)) = request.extensions().get() {
         // Only the first call to `allow_pauses` has an effect.
         let _ = pauses.set(pause_max);
     }
@@ -331,14 +331,14 @@ where
         let Some(traffic) = connection.map(|info| Arc::clone(info.traffic())) else {
             return Box::pin(self.inner.call(request));
         };
-        let (in_flight, pauses) = (traffic.begin(), Pauses::default());
+        let (in_flight, pauses) = (traffic.begin(), AllowedPause::default());
         request.extensions_mut().insert(pauses.clone());
         let wrap_body = |body| Body::new(RequestBody::new(body, traffic, pauses));
         let future = self.inner.call(request.map(wrap_body));
         Box::pin(async move {
             let mut response = future.await?;
-            let held = response.extensions_mut().remove::<ResponseGuard>();
-            Ok(response.map(|body| Body::new(ResponseBody::new(body, in_flight, held))))
+            let guard = response.extensions_mut().remove::<ResponseGuard>();
+            Ok(response.map(|body| Body::new(ResponseBody::new(body, in_flight, guard))))
         })
     }
 }
@@ -347,7 +347,7 @@ where
 struct RequestBody {
     inner: Body,
     traffic: Arc<Traffic>,
-    pauses: Pauses,
+    pauses: AllowedPause,
     progress: MessageFraming,
     unfinished: usize,
     /// Bytes received since the timeout was last reset.
@@ -357,7 +357,7 @@ struct RequestBody {
 }
 
 impl RequestBody {
-    fn new(inner: Body, traffic: Arc<Traffic>, pauses: Pauses) -> Self {
+    fn new(inner: Body, traffic: Arc<Traffic>, pauses: AllowedPause) -> Self {
         let progress = MessageFraming::default();
         Self { inner, traffic, pauses, progress, unfinished: 0, progress_bytes: 0, limit: None }
     }
@@ -368,20 +368,20 @@ impl RequestBody {
         let mut has_progress = self.progress_bytes >= PROGRESS_BYTES_MIN;
         if self.pauses.0.get().is_some() {
             // Each message has its own timeout, and stops counting as buffered once complete.
-            let begins = self.progress.is_between_messages() && !bytes.is_empty();
-            has_progress |= self.progress.advance(bytes) || begins;
+            let starts_message = self.progress.is_between_messages() && !bytes.is_empty();
+            has_progress |= self.progress.advance(bytes) || starts_message;
             unfinished = self.progress.received_bytes;
         }
         if has_progress {
             (self.progress_bytes, self.limit) = (0, None);
         }
         let unfinished = unfinished.min(UNFINISHED_BYTES_MAX);
-        let more = unfinished.saturating_sub(self.unfinished);
+        let additional_bytes = unfinished.saturating_sub(self.unfinished);
         if unfinished < self.unfinished {
             self.traffic.release(self.unfinished - unfinished);
             self.unfinished = unfinished;
         }
-        if !self.traffic.try_reserve(more) {
+        if !self.traffic.try_reserve(additional_bytes) {
             let text = "the server is receiving too many requests; try again shortly";
             let (code, reason) = (Code::ResourceExhausted, Reason::Overloaded);
             return Err(status_with_retry(code, reason, text, &[], OVERLOAD_PAUSE));
@@ -446,9 +446,9 @@ struct ResponseBody {
 }
 
 impl ResponseBody {
-    fn new(inner: Body, in_flight: InFlightRequest, held: Option<ResponseGuard>) -> Self {
+    fn new(inner: Body, in_flight: InFlightRequest, guard: Option<ResponseGuard>) -> Self {
         in_flight.mark_pending();
-        Self { inner, tail: None, in_flight, _held: held }
+        Self { inner, tail: None, in_flight, _held: guard }
     }
 }
 

@@ -58,7 +58,7 @@ pub fn certificate_error(error: &(dyn std::error::Error + 'static)) -> Option<Pr
     let mut cause = Some(error);
     while let Some(error) = cause {
         if let Some(error) = error.downcast_ref::<io::Error>() {
-            return Some(classify(error)).filter(|why| !matches!(why, ProbeError::Failed(_)));
+            return Some(classify(error)).filter(|probe_error| !matches!(probe_error, ProbeError::Failed(_)));
         }
         cause = error.source();
     }
@@ -129,13 +129,13 @@ mod tests {
 
     #[tokio::test]
     async fn certificate_errors_are_distinguished() {
-        let (ca, other) = (authority(), authority());
+        let (ca, other_ca) = (authority(), authority());
         let rows: [(i32, i32, &str, &Ca, &str); 5] = [
             (2020, 2900, "localhost", &ca, ""),
             (2020, 2021, "localhost", &ca, "Ended"),
             (2800, 2900, "localhost", &ca, "NotYetGood"),
             (2020, 2900, "elsewhere", &ca, "OtherName"),
-            (2020, 2900, "localhost", &other, "OtherAuthority"),
+            (2020, 2900, "localhost", &other_ca, "OtherAuthority"),
         ];
         for (from, to, name, trusted, expected) in rows {
             let address = serve(&ca, from, to).await;

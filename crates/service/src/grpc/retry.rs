@@ -27,7 +27,7 @@ impl Backoff {
             self.first.saturating_mul(1u32.checked_shl(attempt).unwrap_or(u32::MAX)).min(self.max);
         let half = nominal / 2;
         let spread = u64::try_from((nominal - half).as_nanos()).unwrap_or(u64::MAX);
-        Some(half + Duration::from_nanos(jitter.below(spread)))
+        Some(half + Duration::from_nanos(jitter.up_to(spread)))
     }
 }
 
@@ -47,7 +47,7 @@ impl Jitter {
     }
 
     /// A number in `0..=bound`.
-    fn below(&mut self, bound: u64) -> u64 {
+    fn up_to(&mut self, bound: u64) -> u64 {
         self.0.u64(..=bound)
     }
 }
@@ -121,17 +121,17 @@ mod tests {
 
     #[test]
     fn retry_hint_applies_only_to_transient_errors() {
-        let later = Duration::from_secs(3);
+        let retry_after = Duration::from_secs(3);
         for (status, verdict) in [
             (status(Code::NotFound, Reason::NotFound, "gone", &[]), Verdict::GiveUp),
             (status(Code::ResourceExhausted, Reason::DiskFull, "full", &[]), Verdict::GiveUp),
             (status(Code::Unavailable, Reason::Busy, "busy", &[]), Verdict::TryAgain),
             (
-                status_with_retry(Code::ResourceExhausted, Reason::Busy, "busy", &[], later),
-                Verdict::TryAgainAfter(later),
+                status_with_retry(Code::ResourceExhausted, Reason::Busy, "busy", &[], retry_after),
+                Verdict::TryAgainAfter(retry_after),
             ),
             (
-                status_with_retry(Code::InvalidArgument, Reason::Invalid, "wrong", &[], later),
+                status_with_retry(Code::InvalidArgument, Reason::Invalid, "wrong", &[], retry_after),
                 Verdict::GiveUp,
             ),
         ] {

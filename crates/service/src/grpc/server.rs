@@ -92,10 +92,10 @@ impl ServerStats {
         let shared = Arc::clone(&stats);
         metrics.limit("connections", move || {
             let semaphores = shared.semaphores.lock();
-            let all: usize = semaphores.iter().map(|(_, all)| all).sum();
+            let total_permits: usize = semaphores.iter().map(|(_, total_permits)| total_permits).sum();
             let free: usize =
                 semaphores.iter().map(|(semaphores, _)| semaphores.available_permits()).sum();
-            (all.saturating_sub(free), all)
+            (total_permits.saturating_sub(free), total_permits)
         });
         Ok(stats)
     }
@@ -233,7 +233,7 @@ impl GrpcServer {
             closing: closing.clone(),
             ready,
         };
-        let both = async {
+        let accept_and_serve = async {
             let ((), served) = tokio::join!(acceptor.accept_until(listener, &shutdown), serving);
             served
         };
@@ -245,7 +245,7 @@ impl GrpcServer {
             pending().await
         };
         tokio::select! {
-            served = both => served,
+            served = accept_and_serve => served,
             () = drain_deadline => unreachable!("the future never completes"),
         }
     }
@@ -254,8 +254,8 @@ impl GrpcServer {
 /// The connection limit, capped at a quarter of the file descriptor limit because some processes run two servers.
 fn connections_max(limits: &ServerLimits) -> usize {
     let descriptors = getrlimit(Resource::Nofile).current;
-    let quarter = descriptors.map(|it| usize::try_from(it / 4).unwrap_or(usize::MAX));
-    limits.connections_max.min(quarter.unwrap_or(usize::MAX))
+    let descriptor_budget = descriptors.map(|it| usize::try_from(it / 4).unwrap_or(usize::MAX));
+    limits.connections_max.min(descriptor_budget.unwrap_or(usize::MAX))
 }
 
 fn tonic_server(limits: &ServerLimits) -> Server {
@@ -338,14 +338,14 @@ mod tests {
     fn connections_are_counted_per_network_and_released() {
         let addresses = Arc::new(AddressCounts::default());
         let enter = |text: &str| addresses.try_acquire(text.parse().unwrap(), 2);
-        for same in [
+        for same_network in [
             ["10.0.0.1", "::ffff:10.0.0.1", "10.0.0.1"],
             ["2001:db8::1", "2001:db8::2:1", "2001:db8::ffff"],
         ] {
-            let (first, second) = (enter(same[0]).unwrap(), enter(same[1]).unwrap());
-            assert!(enter(same[2]).is_none());
+            let (first, second) = (enter(same_network[0]).unwrap(), enter(same_network[1]).unwrap());
+            assert!(enter(same_network[2]).is_none());
             drop(first);
-            let third = enter(same[2]).unwrap();
+            let third = enter(same_network[2]).unwrap();
             drop((second, third));
         }
         let _others = (enter("10.0.0.1"), enter("10.0.0.2"), enter("2001:db8:0:1::1"));

@@ -25,11 +25,11 @@ pub(super) const WINDOW_BYTES: u32 = 128 << 10;
 /// Each byte transferred extends the deadline by this much, so a transfer slower than 4 kB/s times out.
 const TIME_PER_BYTE: Duration = Duration::from_micros(250);
 /// The most that sent bytes can extend the deadline. Buffers and proxies accept bytes long before delivering them.
-const BUFFERED_MAX: Duration = Duration::from_secs(60);
+const SEND_EXTENSION_MAX: Duration = Duration::from_secs(60);
 /// The most that received bytes can extend the deadline.
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+const RECEIVE_EXTENSION_MAX: Duration = Duration::from_secs(10);
 /// The hard limit for one call, regardless of progress.
-const CALL_MAX: Duration = Duration::from_secs(15 * 60);
+const CALL_DURATION_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// A deadline that traffic on a set of connections extends. Clones share it.
 #[derive(Clone, Debug)]
@@ -42,10 +42,10 @@ impl Default for Progress {
 }
 
 impl Progress {
-    fn record(&self, bytes: usize, credit_max: Duration) {
+    fn record(&self, bytes: usize, extension_max: Duration) {
         let (now, mut until) = (Instant::now(), self.0.lock());
-        let earned = TIME_PER_BYTE * u32::try_from(bytes).unwrap_or(u32::MAX);
-        *until = (now.max(*until) + earned).min(now + credit_max).max(*until);
+        let extension = TIME_PER_BYTE * u32::try_from(bytes).unwrap_or(u32::MAX);
+        *until = (now.max(*until) + extension).min(now + extension_max).max(*until);
     }
 
     /// Awaits `call` for `base_timeout`, and beyond that for as long as there is progress.
@@ -62,7 +62,7 @@ impl Progress {
             }
             // Require a margin: otherwise a few bytes per second would keep the deadline just ahead of the clock.
             let until = *self.0.lock();
-            if until < Instant::now() + Duration::from_secs(1) || start.elapsed() > CALL_MAX {
+            if until < Instant::now() + Duration::from_secs(1) || start.elapsed() > CALL_DURATION_MAX {
                 return None;
             }
             deadline = until;
@@ -74,8 +74,8 @@ impl Progress {
 pub(super) struct Metered(pub(super) TcpStream, pub(super) Option<Progress>);
 
 impl Metered {
-    fn count(&self, bytes: usize, credit_max: Duration) -> usize {
-        self.1.iter().for_each(|progress| progress.record(bytes, credit_max));
+    fn count(&self, bytes: usize, extension_max: Duration) -> usize {
+        self.1.iter().for_each(|progress| progress.record(bytes, extension_max));
         bytes
     }
 }
@@ -89,7 +89,7 @@ impl AsyncRead for Metered {
         let before = buffer.filled().len();
         Pin::new(&mut self.0)
             .poll_read(cx, buffer)
-            .map_ok(|()| _ = self.count(buffer.filled().len() - before, PAUSE_MAX))
+            .map_ok(|()| _ = self.count(buffer.filled().len() - before, RECEIVE_EXTENSION_MAX))
     }
 }
 
@@ -101,7 +101,7 @@ impl AsyncWrite for Metered {
     ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0)
             .poll_write(cx, bytes)
-            .map_ok(|written| self.count(written, BUFFERED_MAX))
+            .map_ok(|written| self.count(written, SEND_EXTENSION_MAX))
     }
 
     fn poll_write_vectored(
@@ -111,7 +111,7 @@ impl AsyncWrite for Metered {
     ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0)
             .poll_write_vectored(cx, slices)
-            .map_ok(|written| self.count(written, BUFFERED_MAX))
+            .map_ok(|written| self.count(written, SEND_EXTENSION_MAX))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -129,15 +129,15 @@ impl AsyncWrite for Metered {
 
 /// Splits a request body into frames of at most [`FRAME_BYTES`].
 pub(super) fn in_small_frames(body: Body) -> Body {
-    Body::new(Sliced { body, rest: Bytes::new() })
+    Body::new(SmallFrameBody { body, rest: Bytes::new() })
 }
 
-struct Sliced {
+struct SmallFrameBody {
     body: Body,
     rest: Bytes,
 }
 
-impl HttpBody for Sliced {
+impl HttpBody for SmallFrameBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -170,7 +170,7 @@ mod tests {
         let (progress, start) = (Progress::default(), Instant::now());
         let call = async {
             for _ in 0..seconds {
-                progress.record(bytes_per_second, BUFFERED_MAX);
+                progress.record(bytes_per_second, SEND_EXTENSION_MAX);
                 sleep(Duration::from_secs(1)).await;
             }
             pending::<()>().await;

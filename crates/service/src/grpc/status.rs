@@ -124,11 +124,11 @@ pub fn cause_of(failure: &Status) -> String {
 /// Converts the failure of a downstream call into a status for this server's caller. Transport failures become
 /// `Unavailable`, which the caller would otherwise take as final. Other statuses pass through without their headers.
 pub fn relayed(failure: &Status) -> Status {
-    let broken = match failure.code() {
+    let is_transport_failure = match failure.code() {
         Code::Cancelled => true,
         _ => is_local(failure),
     };
-    if broken {
+    if is_transport_failure {
         let text = "the connection to another server in the cluster failed";
         return status(Code::Unavailable, Reason::PeerUnreachable, text, &[]);
     }
@@ -194,15 +194,15 @@ mod tests {
             Duration::from_millis(250),
         );
         let headers = sent.into_http::<()>();
-        let got = Status::from_header_map(headers.headers()).unwrap();
-        assert_eq!((got.code(), got.message()), (Code::Aborted, "somebody was faster"));
-        let reason = reason_of(&got).unwrap();
+        let received = Status::from_header_map(headers.headers()).unwrap();
+        assert_eq!((received.code(), received.message()), (Code::Aborted, "somebody was faster"));
+        let reason = reason_of(&received).unwrap();
         assert_eq!(reason.code, "VERSION_CONFLICT");
         assert_eq!(
             reason.metadata.into_iter().collect::<Vec<_>>(),
             [("expected".to_owned(), "3".to_owned()), ("found".to_owned(), "4".to_owned()),]
         );
-        assert_eq!(retry_delay(&got), Some(Duration::from_millis(250)));
+        assert_eq!(retry_delay(&received), Some(Duration::from_millis(250)));
     }
 
     #[test]

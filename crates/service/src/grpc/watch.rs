@@ -35,7 +35,7 @@ use crate::observe::telemetry::Traces;
 use crate::observe::trace::CallSpan;
 
 /// The audit action of a call to an unknown method.
-const OTHER: &str = "other";
+const UNKNOWN_ACTION: &str = "other";
 /// The reason recorded when another server denied an op of the call.
 const DENIED: &str = "DENIED";
 
@@ -49,7 +49,7 @@ pub fn set_wrapped_method<T>(request: &mut tonic::Request<T>, method: &'static s
 
 /// Whether an `Ask` call's method header is absent or equals `method`.
 pub fn wraps<T>(request: &tonic::Request<T>, method: &str) -> bool {
-    request.metadata().get(METHOD_HEADER).is_none_or(|named| named == method)
+    request.metadata().get(METHOD_HEADER).is_none_or(|header| header == method)
 }
 
 /// Settings of the observability layer. Start from [`ObserverOptions::new`].
@@ -209,7 +209,7 @@ impl Observer {
         let known = self.metrics.known(&path);
         let connection = request.extensions().get::<ConnectionInfo>();
         let direct = connection.and_then(ConnectionInfo::remote_addr);
-        let direct = direct.map(|at| SocketAddr::new(at.ip().to_canonical(), at.port()));
+        let direct = direct.map(|remote| SocketAddr::new(remote.ip().to_canonical(), remote.port()));
         let from = match direct {
             Some(direct) if caller.is_direct => Some(direct.to_string()),
             _ => caller.address.map(|address| address.to_string()),
@@ -220,7 +220,7 @@ impl Observer {
             process: connection.and_then(ConnectionInfo::peer).map(ToString::to_string),
             trace_id: Some(caller.trace.to_string()),
             user_agent: caller.program.clone(),
-            ..Event::of_process(self.role, known.map_or(OTHER, |known| &known.action))
+            ..Event::of_process(self.role, known.map_or(UNKNOWN_ACTION, |known| &known.action))
         };
         let call = Call {
             watch: self.clone(),

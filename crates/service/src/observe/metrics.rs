@@ -20,7 +20,7 @@ pub use self::collectors::Sample;
 use self::collectors::{CallbackCollector, Limits};
 
 /// The label value for undeclared methods and reasons.
-const OTHER: &str = "other";
+const OTHER_LABEL: &str = "other";
 /// Upper bounds of the latency buckets, in seconds.
 const LATENCY_BUCKETS: [f64; 12] =
     [0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 20.0];
@@ -124,12 +124,12 @@ impl Metrics {
         registry.register(Box::new(limits.clone()))?;
         registry.register(Box::new(ProcessCollector::for_self()))?;
         let reasons: BTreeSet<&'static str> = reasons.into_iter().collect();
-        for reason in reasons.iter().copied().chain([OTHER]) {
+        for reason in reasons.iter().copied().chain([OTHER_LABEL]) {
             refused.with_label_values(&[reason]);
         }
         let known = |path: &str, kind: &str| {
             let (service, name) =
-                path.trim_start_matches('/').split_once('/').unwrap_or((OTHER, OTHER));
+                path.trim_start_matches('/').split_once('/').unwrap_or((OTHER_LABEL, OTHER_LABEL));
             let labels = [kind, service, name];
             MethodMetrics {
                 path: path.into(),
@@ -143,7 +143,7 @@ impl Metrics {
         };
         let methods = methods.into_iter();
         let methods = methods.map(|it| (it.path.clone(), known(&it.path, it.kind))).collect();
-        let other = known(OTHER, "unary");
+        let other = known(OTHER_LABEL, "unary");
         Ok(Arc::new(Self {
             registry,
             handled,
@@ -271,7 +271,7 @@ impl Metrics {
 
     /// Counts a rejection by its reason code.
     pub(crate) fn refused(&self, reason: &str) {
-        let reason = if self.reasons.contains(reason) { reason } else { OTHER };
+        let reason = if self.reasons.contains(reason) { reason } else { OTHER_LABEL };
         self.refused.with_label_values(&[reason]).inc();
     }
 }

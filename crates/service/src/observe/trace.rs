@@ -23,10 +23,10 @@ use crate::observe::telemetry::Traces;
 /// propagated.
 const TRACEPARENT: &str = "traceparent";
 /// The service and method label of an unknown call, whose path is untrusted.
-const OTHER: &str = "other";
+const UNKNOWN_LABEL: &str = "other";
 
 /// The parent span of outgoing calls that are not made while handling a call.
-static COMMAND: OnceLock<SpanContext> = OnceLock::new();
+static COMMAND_SPAN: OnceLock<SpanContext> = OnceLock::new();
 
 /// The span of the CLI command that this process runs.
 #[derive(Debug)]
@@ -51,10 +51,10 @@ impl CommandSpan {
         let context = match &exported {
             Some(exported) => exported.span().span_context().clone(),
             None if parent.has_active_span() => parent.span().span_context().clone(),
-            None => remote(new_id()),
+            None => remote_span_context(new_id()),
         };
         // If a command span is already set, keep it.
-        let _ = COMMAND.set(context.clone());
+        let _ = COMMAND_SPAN.set(context.clone());
         Self { context, exported }
     }
 
@@ -81,10 +81,10 @@ pub(crate) fn new_id() -> TraceId {
 }
 
 /// A synthetic remote span context for `trace`.
-fn remote(trace: TraceId) -> SpanContext {
-    let half = trace.to_bytes().first_chunk().copied().unwrap_or_default();
+fn remote_span_context(trace: TraceId) -> SpanContext {
+    let span_id_bytes = trace.to_bytes().first_chunk().copied().unwrap_or_default();
     // Mark it as sampled, or receivers would not export their spans.
-    let (span, flags) = (SpanId::from_bytes(half), TraceFlags::SAMPLED);
+    let (span, flags) = (SpanId::from_bytes(span_id_bytes), TraceFlags::SAMPLED);
     SpanContext::new(trace, span, flags, true, TraceState::default())
 }
 
@@ -112,8 +112,8 @@ impl CallSpan {
         request: &Request<Body>,
         known_path: Option<&str>,
     ) -> Self {
-        let path = known_path.and_then(|path| path.strip_prefix('/')).unwrap_or(OTHER);
-        let (service, method) = path.split_once('/').unwrap_or((OTHER, OTHER));
+        let path = known_path.and_then(|path| path.strip_prefix('/')).unwrap_or(UNKNOWN_LABEL);
+        let (service, method) = path.split_once('/').unwrap_or((UNKNOWN_LABEL, UNKNOWN_LABEL));
         let parent = parent_of(request.headers());
         let span = traces
             .tracer
@@ -165,12 +165,12 @@ const fn is_server_error(code: Code) -> bool {
 
 /// Injects `traceparent` from the active span, else from the trace of the call being handled, else from the command
 /// span.
-pub(crate) fn propagate(headers: &mut HeaderMap, handled: Option<TraceId>) {
+pub(crate) fn propagate(headers: &mut HeaderMap, current_call_trace: Option<TraceId>) {
     let context = Context::current();
-    let context = match (context.has_active_span(), handled) {
+    let context = match (context.has_active_span(), current_call_trace) {
         (true, _) => context,
-        (false, Some(trace)) => Context::new().with_remote_span_context(remote(trace)),
-        (false, None) => match COMMAND.get() {
+        (false, Some(trace)) => Context::new().with_remote_span_context(remote_span_context(trace)),
+        (false, None) => match COMMAND_SPAN.get() {
             Some(command) => Context::new().with_remote_span_context(command.clone()),
             None => return,
         },

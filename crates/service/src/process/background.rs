@@ -58,7 +58,7 @@ mod tests {
     /// Worker and blocking threads have lower priority, and the calling thread is unaffected.
     #[tokio::test]
     async fn background_threads_have_lower_priority() {
-        let own = getpriority_process(None).unwrap();
+        let caller_nice = getpriority_process(None).unwrap();
         let background = Background::start("background").unwrap();
         let nice = || getpriority_process(None).unwrap();
         let (on_worker, on_blocking) = background
@@ -68,8 +68,8 @@ mod tests {
             .unwrap();
         assert_eq!(
             (on_worker, on_blocking),
-            ((own + NICE_INCREMENT).min(19), (own + NICE_INCREMENT).min(19))
+            ((caller_nice + NICE_INCREMENT).min(19), (caller_nice + NICE_INCREMENT).min(19))
         );
-        assert_eq!(nice(), own);
+        assert_eq!(nice(), caller_nice);
     }
 }

@@ -6,22 +6,22 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 /// Caches have their full size if the cgroup memory limit is at least this large.
-const FULL_CACHE_LIMIT_BYTES: u64 = 1 << 30;
+const MEMORY_FOR_FULL_CACHES_BYTES: u64 = 1 << 30;
 /// A cache never shrinks below its full size divided by this.
 const SHRINK_FACTOR_MAX: u64 = 8;
 
 /// Scales a cache's `standard` size, in bytes, down if the cgroup limit is below 1 GiB.
 pub fn cache_bytes(standard: usize) -> usize {
-    scaled(standard, limit_bytes())
+    scale_to_limit(standard, limit_bytes())
 }
 
-fn scaled(standard: usize, limit: Option<u64>) -> usize {
-    let Some(limit) = limit.filter(|limit| *limit < FULL_CACHE_LIMIT_BYTES) else {
+fn scale_to_limit(standard: usize, limit: Option<u64>) -> usize {
+    let Some(limit) = limit.filter(|limit| *limit < MEMORY_FOR_FULL_CACHES_BYTES) else {
         return standard;
     };
-    let wide = u64::try_from(standard).unwrap_or(u64::MAX);
-    let part = u128::from(wide) * u128::from(limit) / u128::from(FULL_CACHE_LIMIT_BYTES);
-    let size = u64::try_from(part).unwrap_or(wide).max(wide / SHRINK_FACTOR_MAX);
+    let full_size = u64::try_from(standard).unwrap_or(u64::MAX);
+    let proportional_size = u128::from(full_size) * u128::from(limit) / u128::from(MEMORY_FOR_FULL_CACHES_BYTES);
+    let size = u64::try_from(proportional_size).unwrap_or(full_size).max(full_size / SHRINK_FACTOR_MAX);
     usize::try_from(size).unwrap_or(standard)
 }
 
@@ -36,8 +36,8 @@ pub fn limit_bytes() -> Option<u64> {
 /// mounted at the root regardless of its path.
 fn cgroup_limit(mount_point: &Path, groups: &str) -> Option<u64> {
     let limits = groups.lines().filter_map(|line| {
-        let (_, named) = line.split_once(':')?;
-        let (controllers, path) = named.split_once(':')?;
+        let (_, controllers_and_path) = line.split_once(':')?;
+        let (controllers, path) = controllers_and_path.split_once(':')?;
         let (root, file) = if controllers.is_empty() {
             (mount_point.to_owned(), "memory.max")
         } else if controllers.split(',').any(|it| it == "memory") {
@@ -45,8 +45,8 @@ fn cgroup_limit(mount_point: &Path, groups: &str) -> Option<u64> {
         } else {
             return None;
         };
-        let own = root.join(path.trim_start_matches('/'));
-        own.ancestors()
+        let cgroup_dir = root.join(path.trim_start_matches('/'));
+        cgroup_dir.ancestors()
             .take_while(|group| group.starts_with(&root))
             .filter_map(|group| read_limit(&group.join(file)))
             .min()
@@ -130,7 +130,7 @@ mod tests {
             (Some(1 << 20), 8 << 20),
             (Some(0), 8 << 20),
         ] {
-            assert_eq!(scaled(64 << 20, limit), expected, "{limit:?}");
+            assert_eq!(scale_to_limit(64 << 20, limit), expected, "{limit:?}");
         }
     }
 

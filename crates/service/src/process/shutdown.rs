@@ -29,7 +29,7 @@ impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Signal => f.write_str("received a signal"),
-            Self::Requested(why) => f.write_str(why),
+            Self::Requested(reason) => f.write_str(reason),
             Self::Panicked(task) => write!(f, "the task {task} panicked"),
         }
     }
@@ -96,8 +96,8 @@ impl Shutdown {
     }
 
     /// Stops the whole process.
-    pub fn request(&self, why: &'static str) {
-        self.stop(Cause::Requested(why));
+    pub fn request(&self, reason: &'static str) {
+        self.stop(Cause::Requested(reason));
     }
 
     /// Stops only this scope.
@@ -209,7 +209,7 @@ mod tests {
 
     use super::*;
 
-    const LONG: Duration = Duration::from_secs(30);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
     #[tokio::test]
     async fn drain_waits_for_child_scopes() {
@@ -221,8 +221,8 @@ mod tests {
         assert_eq!(error.tasks, 1);
         assert_eq!(child.drain(Duration::ZERO).await.unwrap_err().tasks, 1);
         release.send(()).unwrap();
-        shutdown.drain(LONG).await.unwrap();
-        child.drain(LONG).await.unwrap();
+        shutdown.drain(TEST_TIMEOUT).await.unwrap();
+        child.drain(TEST_TIMEOUT).await.unwrap();
     }
 
     #[tokio::test]
@@ -248,7 +248,7 @@ mod tests {
         assert_eq!(shutdown.cause(), Some(Cause::Panicked("fragile")));
         let joined: Result<(), _> = task.await;
         assert!(joined.unwrap_err().is_panic());
-        shutdown.drain(LONG).await.unwrap();
+        shutdown.drain(TEST_TIMEOUT).await.unwrap();
     }
 
     #[tokio::test]
@@ -257,7 +257,7 @@ mod tests {
         let listening = shutdown.listen_for_signals().unwrap();
         rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM)
             .unwrap();
-        tokio::time::timeout(LONG, shutdown.cancelled()).await.unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, shutdown.cancelled()).await.unwrap();
         listening.await.unwrap();
         assert_eq!(shutdown.cause(), Some(Cause::Signal));
     }
@@ -269,7 +269,7 @@ mod tests {
         let mut hangup = signal(SignalKind::hangup()).unwrap();
         rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::HUP)
             .unwrap();
-        tokio::time::timeout(LONG, hangup.recv()).await.unwrap().unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, hangup.recv()).await.unwrap().unwrap();
         assert!(!shutdown.is_cancelled() && !listening.is_finished());
         shutdown.request("enough");
         listening.await.unwrap();

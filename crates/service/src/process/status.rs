@@ -178,12 +178,12 @@ mod tests {
         let stop = CancellationToken::new();
         let period = Duration::from_millis(1);
         let watching = tokio::spawn(Arc::clone(&watch).watch(period, stop.clone()));
-        let seen = async {
+        let until_detected = async {
             while watch.latest().certificate_expiry_ms == first.certificate_expiry_ms {
                 tokio::time::sleep(period).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(30), seen).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(30), until_detected).await.unwrap();
         let latest = watch.latest();
         assert!(latest.certificate_expiry_ms < latest.clock_ms + 3_600_001);
         let expiry = latest.certificate_expiry_ms / 1000;

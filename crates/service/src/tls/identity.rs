@@ -35,12 +35,12 @@ use crate::tls::process_id::ProcessId;
 
 const FILE: &str = "identity";
 /// The lock file that marks the volume as in use.
-const LOCK: &str = "lock";
+const LOCK_FILE: &str = "lock";
 
 const MAGIC: &[u8; 8] = b"COFFERID";
 const VERSION: u16 = 1;
 const FILE_BYTES: usize = 188;
-const ROLE_FIELD: usize = 32;
+const ROLE_FIELD_BYTES: usize = 32;
 
 /// Why a volume's identity cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -271,7 +271,7 @@ impl fmt::Debug for ProcessIdentity {
 }
 
 fn lock_volume(dir: &Path) -> Result<File, IdentityError> {
-    let path = dir.join(LOCK);
+    let path = dir.join(LOCK_FILE);
     let file = OpenOptions::new()
         .read(true)
         .write(true)
@@ -317,7 +317,7 @@ impl Record {
         bytes.push(u8::from(self.cluster.is_some()));
         bytes.push(role_len);
         bytes.extend_from_slice(self.role.as_bytes());
-        bytes.resize(12 + ROLE_FIELD, 0);
+        bytes.resize(12 + ROLE_FIELD_BYTES, 0);
         bytes.extend_from_slice(&self.id);
         bytes.extend_from_slice(&*self.seed);
         bytes.extend_from_slice(&self.cluster.map_or([0; 32], |cluster| *cluster.as_bytes()));
@@ -344,7 +344,7 @@ impl Record {
         }
         // The checksum matches, but still validate every field.
         let role_len = usize::from(body[11]);
-        let role = body[12..12 + ROLE_FIELD]
+        let role = body[12..12 + ROLE_FIELD_BYTES]
             .get(..role_len)
             .and_then(|role| std::str::from_utf8(role).ok())
             .ok_or_else(|| corrupt("invalid role"))?;
@@ -361,8 +361,8 @@ impl Record {
     }
 }
 
-fn field<const N: usize>(body: &[u8], at: usize) -> [u8; N] {
-    body[at..at + N].try_into().expect("the range has the length of the array")
+fn field<const N: usize>(body: &[u8], offset: usize) -> [u8; N] {
+    body[offset..offset + N].try_into().expect("the range has the length of the array")
 }
 
 fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> IdentityError {

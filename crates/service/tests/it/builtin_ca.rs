@@ -10,20 +10,20 @@ use super::*;
 #[tokio::test]
 async fn reloaded_ca_issues_valid_certificates() {
     let dir = tempfile::tempdir().unwrap();
-    let home = dir.path().join("ca");
-    let first = BuiltinCa::load_or_create(&home).unwrap();
-    let keeper = first.issue_into(
+    let ca_dir = dir.path().join("ca");
+    let first = BuiltinCa::load_or_create(&ca_dir).unwrap();
+    let server_files = first.issue_into(
         &dir.path().join("keeper"),
         &["keeper.example", "10.1.2.3"],
         &peer("keeper"),
     );
-    let again = BuiltinCa::load_or_create(&home).unwrap();
-    assert_eq!(first.certificate_pem(), again.certificate_pem());
-    let worker = again.issue_into(&dir.path().join("worker"), &[], &peer("worker")).unwrap();
+    let reloaded = BuiltinCa::load_or_create(&ca_dir).unwrap();
+    assert_eq!(first.certificate_pem(), reloaded.certificate_pem());
+    let client_files = reloaded.issue_into(&dir.path().join("worker"), &[], &peer("worker")).unwrap();
 
-    let live = LiveTls::load(keeper.unwrap(), ClientAuth::Required).unwrap();
-    let mut server = TestServer::start(live, ServerLimits::standard()).await;
-    let tls = LiveTls::load(worker, ClientAuth::Required).unwrap();
+    let server_tls = LiveTls::load(server_files.unwrap(), ClientAuth::Required).unwrap();
+    let mut server = TestServer::start(server_tls, ServerLimits::standard()).await;
+    let tls = LiveTls::load(client_files, ClientAuth::Required).unwrap();
     for name in ["localhost", "127.0.0.1", "::1", "keeper.example", "10.1.2.3"] {
         let addr = server.addr.to_string();
         let channel = connect_lazy(&addr, name, &tls, &ChannelOptions::standard()).unwrap();
@@ -35,12 +35,12 @@ async fn reloaded_ca_issues_valid_certificates() {
 #[test]
 fn files_are_private_and_certificates_carry_identity() {
     let dir = tempfile::tempdir().unwrap();
-    let home = dir.path().join("ca");
-    let ca = BuiltinCa::create(&home).unwrap();
+    let ca_dir = dir.path().join("ca");
+    let ca = BuiltinCa::create(&ca_dir).unwrap();
     let files = ca.issue_into(&dir.path().join("leaf"), &[], &peer("worker")).unwrap();
     for path in [
-        home.join("ca.pem"),
-        home.join("ca-key.pem"),
+        ca_dir.join("ca.pem"),
+        ca_dir.join("ca-key.pem"),
         files.ca.clone(),
         files.certificate.clone(),
         files.key,

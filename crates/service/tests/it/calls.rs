@@ -45,7 +45,7 @@ async fn send_call(
             body.flow_control().release_capacity(part?.len())?;
         }
         let trailers = body.trailers().await?.unwrap_or_default();
-        let outcome = |of: &HeaderMap| Status::from_header_map(of).map(|status| status.code());
+        let outcome = |headers: &HeaderMap| Status::from_header_map(headers).map(|status| status.code());
         Result::<_, h2::Error>::Ok((
             head.status.as_u16(),
             outcome(&head.headers).or(outcome(&trailers)),
@@ -63,8 +63,8 @@ async fn send_call(
 async fn malformed_calls_get_expected_status() {
     let (server, tls) = start_open_server(ServerLimits::standard()).await;
     let name = [0x0a, 0, 0xf8, 0x07, 1, 0x82, 0x40, 3, 1, 2, 3];
-    let mut long = vec![0x0a, 0xff, 0xff, 0xff, 0x01];
-    long.resize(5 << 20, b'x');
+    let mut oversized = vec![0x0a, 0xff, 0xff, 0xff, 0x01];
+    oversized.resize(5 << 20, b'x');
     let gzip = || call().header("grpc-encoding", "gzip");
     let rows = [
         ("as it should be", call(), message(0, &[]), (200, Some(Code::Ok))),
@@ -84,7 +84,7 @@ async fn malformed_calls_get_expected_status() {
             (200, Some(Code::Internal)),
         ),
         ("half a frame head", call(), vec![0, 0], (200, Some(Code::Internal))),
-        ("longer than any", call(), message(0, &long), (200, Some(Code::OutOfRange))),
+        ("longer than any", call(), message(0, &oversized), (200, Some(Code::OutOfRange))),
         ("said to be 4 GiB", call(), vec![0, 255, 255, 255, 255], (200, Some(Code::OutOfRange))),
         ("gzip", gzip(), message(1, &[0x1f, 0x8b, 8]), (200, Some(Code::Unimplemented))),
         (
@@ -114,16 +114,16 @@ async fn malformed_calls_get_expected_status() {
             (200, Some(Code::Unimplemented)),
         ),
     ];
-    for (what, request, body, expected) in rows {
-        assert_eq!(send_call(&server, &tls, request, body).await, expected, "{what}");
-        assert_eq!(check(server.channel(Arc::clone(&tls))).await.unwrap(), SERVING, "{what}");
+    for (case, request, body, expected) in rows {
+        assert_eq!(send_call(&server, &tls, request, body).await, expected, "{case}");
+        assert_eq!(check(server.channel(Arc::clone(&tls))).await.unwrap(), SERVING, "{case}");
     }
     let other = |kind: &'static str| {
         let mut request = call();
         request.headers_mut().unwrap().insert("content-type", HeaderValue::from_static(kind));
         request
     };
-    for (what, request, expected) in [
+    for (case, request, expected) in [
         ("GET", call().method("GET"), 405),
         ("CONNECT in disguise", call().method("OPTIONS"), 405),
         ("JSON", other("application/json"), 415),
@@ -133,9 +133,9 @@ async fn malformed_calls_get_expected_status() {
         ("with a parameter", other("application/grpc;v=1"), 200),
     ] {
         let outcome = send_call(&server, &tls, request, message(0, &[])).await;
-        assert_eq!(outcome, (expected, (expected == 200).then_some(Code::Ok)), "{what}");
+        assert_eq!(outcome, (expected, (expected == 200).then_some(Code::Ok)), "{case}");
     }
-    let bare =
+    let without_content_type =
         Request::builder().method("POST").uri("https://localhost/grpc.health.v1.Health/Check");
-    assert_eq!(send_call(&server, &tls, bare, message(0, &[])).await, (415, None));
+    assert_eq!(send_call(&server, &tls, without_content_type, message(0, &[])).await, (415, None));
 }

@@ -56,20 +56,20 @@ async fn one_address_cannot_exhaust_connections() {
     let standard = ServerLimits::standard();
     let limits = ServerLimits { handshake_timeout: LONG * 2, ..standard };
     let (server, tls) = start_open_server(limits).await;
-    let before = server.channel(Arc::clone(&tls));
-    assert_eq!(check(before.clone()).await.unwrap(), SERVING);
+    let existing_channel = server.channel(Arc::clone(&tls));
+    assert_eq!(check(existing_channel.clone()).await.unwrap(), SERVING);
     let total = connection_count();
     assert!(total > 2 * limits.connections_per_address_max, "too few descriptors to test anything");
-    let memory = resident_bytes();
+    let memory_before = resident_bytes();
     let mut streams = open_idle(&server, total, |_| Ipv4Addr::new(127, 0, 0, 2)).await;
 
     // Existing and new clients from another address are served.
-    assert_eq!(check(before).await.unwrap(), SERVING);
+    assert_eq!(check(existing_channel).await.unwrap(), SERVING);
     assert_eq!(check(server.channel(Arc::clone(&tls))).await.unwrap(), SERVING);
     let surplus = u64::try_from(total - limits.connections_per_address_max).unwrap();
     assert_eq!(server.stats.connections_refused.load(Ordering::Relaxed), surplus);
-    let grown = resident_bytes().saturating_sub(memory);
-    assert!(grown < 64 << 20, "{total} connections cost {grown} bytes");
+    let memory_growth = resident_bytes().saturating_sub(memory_before);
+    assert!(memory_growth < 64 << 20, "{total} connections cost {memory_growth} bytes");
     // Surplus connections are closed immediately; the admitted ones are still pending.
     let last = streams.last_mut().unwrap();
     let end = timeout(LONG, last.read(&mut [0])).await.unwrap();
@@ -86,8 +86,8 @@ async fn full_server_recovers_after_handshake_timeout() {
         ..ServerLimits::standard()
     };
     let (server, tls) = start_open_server(limits).await;
-    let before = server.channel(Arc::clone(&tls));
-    assert_eq!(check(before.clone()).await.unwrap(), SERVING);
+    let existing_channel = server.channel(Arc::clone(&tls));
+    assert_eq!(check(existing_channel.clone()).await.unwrap(), SERVING);
     let from = |number| Ipv4Addr::new(127, 0, 1, u8::try_from(number % 200).unwrap() + 1);
     let mut streams = Vec::new();
     let until_full = async {
@@ -101,7 +101,7 @@ async fn full_server_recovers_after_handshake_timeout() {
     };
     timeout(LONG, until_full).await.expect("the server is full");
     assert!(server.stats.connections_refused.load(Ordering::Relaxed) > 0);
-    assert_eq!(check(before.clone()).await.unwrap(), SERVING);
+    assert_eq!(check(existing_channel.clone()).await.unwrap(), SERVING);
 
     let until_admitted = async {
         while check(server.channel(Arc::clone(&tls))).await.is_err() {
@@ -109,7 +109,7 @@ async fn full_server_recovers_after_handshake_timeout() {
         }
     };
     timeout(LONG, until_admitted).await.unwrap();
-    assert_eq!(check(before).await.unwrap(), SERVING);
+    assert_eq!(check(existing_channel).await.unwrap(), SERVING);
     drop(streams);
 }
 
@@ -118,13 +118,13 @@ async fn full_server_recovers_after_handshake_timeout() {
 async fn established_connections_are_limited_and_released() {
     let limits = ServerLimits { connections_per_address_max: 200, ..ServerLimits::standard() };
     let (server, tls) = start_open_server(limits).await;
-    let memory = resident_bytes();
+    let memory_before = resident_bytes();
     let mut raw = Vec::new();
     for _ in 0..limits.connections_per_address_max {
         raw.push(RawConnection::open(&server, &tls).await);
     }
-    let grown = resident_bytes().saturating_sub(memory);
-    assert!(grown < 64 << 20, "{} connections cost {grown} bytes", raw.len());
+    let memory_growth = resident_bytes().saturating_sub(memory_before);
+    assert!(memory_growth < 64 << 20, "{} connections cost {memory_growth} bytes", raw.len());
     check_rejected(server.channel(Arc::clone(&tls))).await;
     raw.pop();
     let until_admitted = async {

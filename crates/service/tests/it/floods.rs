@@ -24,8 +24,8 @@ const ENHANCE_YOUR_CALM: u32 = 11;
 async fn flood_closes_only_its_connection() {
     let limits = ServerLimits { no_progress_bytes_max: 256 << 10, ..ServerLimits::standard() };
     let (server, tls) = start_open_server(limits).await;
-    let other = server.channel(Arc::clone(&tls));
-    assert_eq!(check(other.clone()).await.unwrap(), SERVING);
+    let other_client = server.channel(Arc::clone(&tls));
+    assert_eq!(check(other_client.clone()).await.unwrap(), SERVING);
 
     let call = || frame(HEADERS, END_HEADERS, 1, &call_headers());
     let floods = [
@@ -125,13 +125,13 @@ async fn flood_closes_only_its_connection() {
             }
             std::io::Result::Ok(())
         });
-        assert_eq!(check(other.clone()).await.unwrap(), SERVING, "during {name}");
+        assert_eq!(check(other_client.clone()).await.unwrap(), SERVING, "during {name}");
         let code = timeout(LONG, reader.until_closed()).await.expect(name);
         // The GOAWAY may be lost, because closing with unread data resets the connection.
         assert!(code == goaway_code || code.is_none(), "{name}: {code:?}");
-        let flooded = timeout(LONG, flooding).await.expect(name).unwrap();
-        assert!(flooded.is_err(), "{name}: the server accepted the whole flood");
-        assert_eq!(check(other.clone()).await.unwrap(), SERVING, "after {name}");
+        let flood_result = timeout(LONG, flooding).await.expect(name).unwrap();
+        assert!(flood_result.is_err(), "{name}: the server accepted the whole flood");
+        assert_eq!(check(other_client.clone()).await.unwrap(), SERVING, "after {name}");
         assert_eq!(check(server.channel(Arc::clone(&tls))).await.unwrap(), SERVING, "{name}");
     }
     assert!(!server.task.is_finished());
@@ -171,19 +171,19 @@ async fn headers_are_bounded() {
             tonic_health::pb::health_client::HealthClient::new(server.channel(Arc::clone(&tls)));
         let mut request = tonic::Request::new(HealthCheckRequest { service: String::new() });
         // Use many headers: the limit applies to their total.
-        for at in 0..bytes / 4096 {
-            let name = format!("x-{at}").parse::<tonic::metadata::AsciiMetadataKey>().unwrap();
+        for index in 0..bytes / 4096 {
+            let name = format!("x-{index}").parse::<tonic::metadata::AsciiMetadataKey>().unwrap();
             request.metadata_mut().insert(name, "y".repeat(4096).parse().unwrap());
         }
         let response = timeout(LONG, client.check(request)).await.unwrap();
         assert_eq!(response.is_ok(), served, "{bytes}: {response:?}");
         // The server still serves the next request.
         let small = HealthCheckRequest { service: String::new() };
-        let again = timeout(LONG, async {
+        let next_request = timeout(LONG, async {
             while client.check(small.clone()).await.is_err() {
                 tokio::task::yield_now().await;
             }
         });
-        again.await.unwrap();
+        next_request.await.unwrap();
     }
 }

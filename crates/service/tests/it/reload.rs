@@ -18,22 +18,22 @@ async fn served_certificate(server: &TestServer, tls: &Arc<LiveTls>) -> Certific
 #[tokio::test]
 async fn reload_affects_only_new_connections() {
     let authority = Authority::new();
-    let (keeper, worker) = (peer("keeper"), peer("worker"));
-    let live = authority.tls(&keeper, ClientAuth::Required);
-    let server = TestServer::start(Arc::clone(&live), ServerLimits::standard()).await;
-    let client = authority.tls(&worker, ClientAuth::Required);
+    let (server_id, client_id) = (peer("keeper"), peer("worker"));
+    let server_tls = authority.tls(&server_id, ClientAuth::Required);
+    let server = TestServer::start(Arc::clone(&server_tls), ServerLimits::standard()).await;
+    let client = authority.tls(&client_id, ClientAuth::Required);
     let before = served_certificate(&server, &client).await;
-    assert!(!live.reload().unwrap(), "nothing has changed");
+    assert!(!server_tls.reload().unwrap(), "nothing has changed");
     let open = server.channel(&client);
     assert_eq!(check(open.clone()).await.unwrap(), SERVING);
 
-    authority.files(&keeper);
+    authority.files(&server_id);
     assert_eq!(
         served_certificate(&server, &client).await,
         before,
         "the files have not been reloaded yet"
     );
-    assert!(live.reload().unwrap());
+    assert!(server_tls.reload().unwrap());
     assert_ne!(served_certificate(&server, &client).await, before);
     assert_eq!(check(open).await.unwrap(), SERVING);
 }
@@ -42,26 +42,26 @@ async fn reload_affects_only_new_connections() {
 #[tokio::test]
 async fn ca_change_applies_to_both_sides() {
     let (old, new) = (Authority::new(), Authority::new());
-    let (keeper, worker) = (peer("keeper"), peer("worker"));
-    let live = old.tls(&keeper, ClientAuth::Required);
-    let server = TestServer::start(Arc::clone(&live), ServerLimits::standard()).await;
+    let (server_id, client_id) = (peer("keeper"), peer("worker"));
+    let server_tls = old.tls(&server_id, ClientAuth::Required);
+    let server = TestServer::start(Arc::clone(&server_tls), ServerLimits::standard()).await;
     let client_dir = old.dir.path().join("worker");
-    let client = old.tls(&worker, ClientAuth::Required);
+    let client = old.tls(&client_id, ClientAuth::Required);
     assert_eq!(check(server.channel(&client)).await.unwrap(), SERVING);
 
-    new.files_in(&old.dir.path().join("keeper"), &keeper);
-    assert!(live.reload().unwrap());
+    new.files_in(&old.dir.path().join("keeper"), &server_id);
+    assert!(server_tls.reload().unwrap());
     check_rejected(server.channel(&client)).await;
     // A client that trusts the new CA but still presents its old certificate.
-    let mut mixed = old.files_in(&old.dir.path().join("half"), &worker);
-    mixed.ca = new.files(&worker).ca;
+    let mut mixed = old.files_in(&old.dir.path().join("half"), &client_id);
+    mixed.ca = new.files(&client_id).ca;
     check_rejected(server.channel(Arc::new(client_config(&mixed).unwrap()))).await;
 
-    let lazy = server.channel(&client);
-    new.files_in(&client_dir, &worker);
+    let lazy_channel = server.channel(&client);
+    new.files_in(&client_dir, &client_id);
     assert!(client.reload().unwrap());
     assert_eq!(
-        check(lazy).await.unwrap(),
+        check(lazy_channel).await.unwrap(),
         SERVING,
         "a channel uses the configuration at connection time"
     );
@@ -70,41 +70,41 @@ async fn ca_change_applies_to_both_sides() {
 #[tokio::test]
 async fn mismatched_pair_keeps_previous_config() {
     let authority = Authority::new();
-    let keeper = peer("keeper");
-    let files = authority.files(&keeper);
-    let live = LiveTls::load(files.clone(), ClientAuth::Required).unwrap();
-    let server = TestServer::start(Arc::clone(&live), ServerLimits::standard()).await;
+    let server_id = peer("keeper");
+    let files = authority.files(&server_id);
+    let server_tls = LiveTls::load(files.clone(), ClientAuth::Required).unwrap();
+    let server = TestServer::start(Arc::clone(&server_tls), ServerLimits::standard()).await;
     let client = authority.tls(&peer("worker"), ClientAuth::Required);
     let before = served_certificate(&server, &client).await;
 
     // The new certificate is written before its key.
-    let next = authority.ca.issue(&[], &keeper).unwrap();
+    let next = authority.ca.issue(&[], &server_id).unwrap();
     std::fs::write(&files.certificate, &next.certificate_pem).unwrap();
     for _ in 0..2 {
-        let error = live.reload().unwrap_err();
+        let error = server_tls.reload().unwrap_err();
         assert!(matches!(&error, TlsError::Pair { key, .. } if *key == files.key), "{error:?}");
         assert_eq!(served_certificate(&server, &client).await, before);
     }
     std::fs::write(&files.key, next.key_pem.as_bytes()).unwrap();
-    assert!(live.reload().unwrap());
+    assert!(server_tls.reload().unwrap());
     assert_ne!(served_certificate(&server, &client).await, before);
 }
 
 #[tokio::test]
 async fn watch_task_reloads_and_stops() {
     let authority = Authority::new();
-    let keeper = peer("keeper");
-    let live = authority.tls(&keeper, ClientAuth::Required);
-    let before = live.server();
+    let server_id = peer("keeper");
+    let server_tls = authority.tls(&server_id, ClientAuth::Required);
+    let before = server_tls.server();
     let stop = CancellationToken::new();
-    let task = tokio::spawn(Arc::clone(&live).watch(Duration::from_millis(1), stop.clone()));
-    authority.files(&keeper);
-    let noticed = async {
-        while Arc::ptr_eq(&live.server(), &before) {
+    let task = tokio::spawn(Arc::clone(&server_tls).watch(Duration::from_millis(1), stop.clone()));
+    authority.files(&server_id);
+    let until_reloaded = async {
+        while Arc::ptr_eq(&server_tls.server(), &before) {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(LONG, noticed).await.unwrap();
+    tokio::time::timeout(LONG, until_reloaded).await.unwrap();
     stop.cancel();
     tokio::time::timeout(LONG, task).await.unwrap().unwrap();
 }
@@ -120,7 +120,7 @@ fn errors_name_their_file() {
     let empty = authority.dir.path().join("empty.pem");
     std::fs::write(&empty, "").unwrap();
     let absent = authority.dir.path().join("absent.pem");
-    for (files, named, kind) in [
+    for (files, expected_path, kind) in [
         (TlsFiles { ca: absent.clone(), ..good.clone() }, &absent, "cannot read"),
         (TlsFiles { key: absent.clone(), ..good.clone() }, &absent, "cannot read"),
         (
@@ -138,10 +138,10 @@ fn errors_name_their_file() {
         (TlsFiles { key: other.key.clone(), ..good.clone() }, &other.key, "cannot use certificate"),
     ] {
         let error = LiveTls::load(files, ClientAuth::Required).unwrap_err().to_string();
-        assert!(error.contains(&named.display().to_string()) && error.contains(kind), "{error}");
+        assert!(error.contains(&expected_path.display().to_string()) && error.contains(kind), "{error}");
     }
-    let live = LiveTls::load(good, ClientAuth::Required).unwrap();
-    let left = live.expires().unwrap().duration_since(std::time::SystemTime::now()).unwrap();
-    assert!(left > Duration::from_secs(364 * 86_400) && left < Duration::from_secs(366 * 86_400));
-    assert!(!format!("{live:?}").contains("PRIVATE"));
+    let server_tls = LiveTls::load(good, ClientAuth::Required).unwrap();
+    let remaining_validity = server_tls.expires().unwrap().duration_since(std::time::SystemTime::now()).unwrap();
+    assert!(remaining_validity > Duration::from_secs(364 * 86_400) && remaining_validity < Duration::from_secs(366 * 86_400));
+    assert!(!format!("{server_tls:?}").contains("PRIVATE"));
 }

@@ -108,11 +108,11 @@ async fn optional_auth_rejects_invalid_certificate() {
         client_config_without_certificate(&read_certificates(&files.ca).unwrap()).unwrap();
     assert_eq!(check(server.channel(Arc::new(anonymous))).await.unwrap(), SERVING);
     assert_eq!(server.seen.recv().await, Some((None, 0)));
-    let named = client_config(&files).unwrap();
-    assert_eq!(check(server.channel(Arc::new(named))).await.unwrap(), SERVING);
+    let with_certificate = client_config(&files).unwrap();
+    assert_eq!(check(server.channel(Arc::new(with_certificate))).await.unwrap(), SERVING);
     assert_eq!(server.seen.recv().await, Some((Some(peer("worker")), 1)));
-    let wrong = TlsFiles { ca: files.ca, ..other_ca.files(&peer("worker")) };
-    check_rejected(server.channel(Arc::new(client_config(&wrong).unwrap()))).await;
+    let wrong_ca_files = TlsFiles { ca: files.ca, ..other_ca.files(&peer("worker")) };
+    check_rejected(server.channel(Arc::new(client_config(&wrong_ca_files).unwrap()))).await;
 }
 
 /// `connect` succeeds only for the expected server, and fails for another identity, another CA or no server.
@@ -131,8 +131,8 @@ async fn eager_connect_verifies_server_identity() {
         ..ChannelOptions::standard()
     };
     let tls = tls_of(&authority);
-    let reached = connect(&address, "localhost", tls.clone(), &expecting("keeper")).await.unwrap();
-    assert_eq!(check(reached).await.unwrap(), SERVING);
+    let channel = connect(&address, "localhost", tls.clone(), &expecting("keeper")).await.unwrap();
+    assert_eq!(check(channel).await.unwrap(), SERVING);
     for (options, tls) in
         [(expecting("worker"), tls.clone()), (expecting("keeper"), tls_of(&other_ca))]
     {
@@ -168,14 +168,14 @@ async fn plaintext_and_tls_1_2_are_rejected() {
     let ca = authority.files(&peer("worker")).ca;
     roots.add(read_certificates(&ca).unwrap().remove(0)).unwrap();
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let old = rustls::ClientConfig::builder_with_provider(provider)
+    let tls12_config = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS12])
         .unwrap()
         .with_root_certificates(roots)
         .with_no_client_auth();
     let stream = TcpStream::connect(server.addr).await.unwrap();
     let name = ServerName::try_from("localhost").unwrap();
-    TlsConnector::from(Arc::new(old)).connect(name, stream).await.unwrap_err();
+    TlsConnector::from(Arc::new(tls12_config)).connect(name, stream).await.unwrap_err();
     assert_eq!(server.stats.connections_ready.load(Ordering::Relaxed), 0);
 }
 
@@ -233,11 +233,11 @@ async fn plaintext_port_serves_only_health() {
     assert_eq!(response.into_inner().status, SERVING);
     health.set_serving().await;
     assert_eq!(check(channel.clone()).await.unwrap(), SERVING);
-    let part = HealthCheckRequest { service: "unheard-of".to_owned() };
-    let unknown = HealthClient::new(channel.clone()).check(part.clone()).await.unwrap_err();
+    let named_request = HealthCheckRequest { service: "unheard-of".to_owned() };
+    let unknown = HealthClient::new(channel.clone()).check(named_request.clone()).await.unwrap_err();
     assert_eq!(unknown.code(), Code::NotFound);
     health.set_named_status("unheard-of", false).await;
-    let known = HealthClient::new(channel).check(part).await.unwrap();
+    let known = HealthClient::new(channel).check(named_request).await.unwrap();
     assert_eq!(known.into_inner().status, NOT_SERVING);
     // Without metrics, `/metrics` is not found.
     assert!(fetch(addr, "/metrics").await.starts_with("HTTP/1.1 404"));

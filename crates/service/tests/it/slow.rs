@@ -23,7 +23,7 @@ use super::raw::*;
 use super::*;
 
 /// A timeout that is short for a test but ample for loopback.
-const SHORT: Duration = Duration::from_secs(1);
+const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 const LARGE_BYTES: usize = 1 << 20;
 
 /// How long the server keeps a connection open that sends only the bytes `send`.
@@ -56,10 +56,10 @@ async fn stalled_handshakes_do_not_block_others() {
         let mut session = rustls::ClientConnection::new(Arc::clone(&tls), name.clone()).unwrap();
         session.write_tls(&mut hello).unwrap();
         // The first two rounds also send a complete ClientHello, which takes a permit.
-        let cuts = if round < 2 { vec![0, 3, 40, hello.len()] } else { vec![0, 3, 40] };
-        for cut in cuts {
+        let prefix_lengths = if round < 2 { vec![0, 3, 40, hello.len()] } else { vec![0, 3, 40] };
+        for prefix_length in prefix_lengths {
             let mut stream = TcpStream::connect(server.addr).await.unwrap();
-            stream.write_all(&hello[..cut]).await.unwrap();
+            stream.write_all(&hello[..prefix_length]).await.unwrap();
             stalled.push(stream);
         }
     }
@@ -72,10 +72,10 @@ async fn stalled_handshakes_do_not_block_others() {
 
 #[tokio::test]
 async fn missing_preface_times_out() {
-    let limits = ServerLimits { handshake_timeout: SHORT, ..ServerLimits::standard() };
+    let limits = ServerLimits { handshake_timeout: SHORT_TIMEOUT, ..ServerLimits::standard() };
     let (server, tls) = start_open_server(limits).await;
-    let other = server.channel(Arc::clone(&tls));
-    assert_eq!(check(other.clone()).await.unwrap(), SERVING);
+    let other_client = server.channel(Arc::clone(&tls));
+    assert_eq!(check(other_client.clone()).await.unwrap(), SERVING);
     for prefix in [&b""[..], b"P", &PREFACE[..23]] {
         assert!(connection_lifetime(&server, &tls, prefix).await < LONG / 2);
     }
@@ -83,43 +83,43 @@ async fn missing_preface_times_out() {
     // Invalid input is closed immediately.
     connection_lifetime(&server, &tls, b"GET / HTTP/1.1\r\nhost: here\r\n\r\n").await;
     assert_eq!(server.stats.connections_stuck.load(Ordering::Relaxed), 3);
-    assert_eq!(check(other).await.unwrap(), SERVING);
+    assert_eq!(check(other_client).await.unwrap(), SERVING);
 }
 
 /// Clients that stall after the preface, or within a frame or header block, do not acknowledge keepalive pings.
 #[tokio::test]
 async fn missed_keepalive_closes_connection() {
     let limits = ServerLimits {
-        keepalive_interval: SHORT,
-        keepalive_timeout: SHORT,
+        keepalive_interval: SHORT_TIMEOUT,
+        keepalive_timeout: SHORT_TIMEOUT,
         ..ServerLimits::standard()
     };
     let (server, tls) = start_open_server(limits).await;
-    let other = server.channel(Arc::clone(&tls));
-    assert_eq!(check(other.clone()).await.unwrap(), SERVING);
-    let begun = [PREFACE, &frame(SETTINGS, 0, 0, &[])].concat();
+    let other_client = server.channel(Arc::clone(&tls));
+    assert_eq!(check(other_client.clone()).await.unwrap(), SERVING);
+    let preface_and_settings = [PREFACE, &frame(SETTINGS, 0, 0, &[])].concat();
     let head = frame(HEADERS, END_HEADERS, 1, &call_headers());
     let rows = [
         ("no settings", PREFACE.to_vec()),
-        ("half a frame", [&begun[..], &[0, 0]].concat()),
-        ("half the headers", [&begun[..], &head[..head.len() - 5]].concat()),
-        ("headers to be continued", [&begun[..], &frame(HEADERS, 0, 1, &call_headers())].concat()),
-        ("half a body", [&begun[..], &head, &frame(DATA, 0, 1, &[0, 0, 0, 0, 9, 1])].concat()),
+        ("half a frame", [&preface_and_settings[..], &[0, 0]].concat()),
+        ("half the headers", [&preface_and_settings[..], &head[..head.len() - 5]].concat()),
+        ("headers to be continued", [&preface_and_settings[..], &frame(HEADERS, 0, 1, &call_headers())].concat()),
+        ("half a body", [&preface_and_settings[..], &head, &frame(DATA, 0, 1, &[0, 0, 0, 0, 9, 1])].concat()),
     ];
-    for (what, prefix) in rows {
-        assert!(connection_lifetime(&server, &tls, &prefix).await < LONG / 2, "{what}");
+    for (case, prefix) in rows {
+        assert!(connection_lifetime(&server, &tls, &prefix).await < LONG / 2, "{case}");
     }
-    assert_eq!(check(other).await.unwrap(), SERVING);
+    assert_eq!(check(other_client).await.unwrap(), SERVING);
 }
 
 /// Both connections acknowledge pings. The older one has an open watch and must survive.
 #[tokio::test]
 async fn idle_timeout_spares_open_streams() {
-    let limits = ServerLimits { idle_timeout: SHORT, ..ServerLimits::standard() };
+    let limits = ServerLimits { idle_timeout: SHORT_TIMEOUT, ..ServerLimits::standard() };
     let (server, tls) = start_open_server(limits).await;
     let watching = server.channel(Arc::clone(&tls));
-    let everything = HealthCheckRequest { service: String::new() };
-    let mut watch = HealthClient::new(watching).watch(everything).await.unwrap().into_inner();
+    let watch_request = HealthCheckRequest { service: String::new() };
+    let mut watch = HealthClient::new(watching).watch(watch_request).await.unwrap().into_inner();
     assert_eq!(watch.next().await.unwrap().unwrap().status, SERVING);
 
     let mut idle = connect_h2(&server, &tls, 1 << 20).await;
@@ -219,9 +219,9 @@ async fn start_server_with_routes(
 /// response's permit.
 #[tokio::test]
 async fn unread_response_closes_connection() {
-    let limits = ServerLimits { response_stall_timeout: SHORT, ..ServerLimits::standard() };
+    let limits = ServerLimits { response_stall_timeout: SHORT_TIMEOUT, ..ServerLimits::standard() };
     let (server, tls, permits) = start_server_with_routes(limits).await;
-    let other = server.channel(Arc::clone(&tls));
+    let other_client = server.channel(Arc::clone(&tls));
     for window in [0, 1, 65_535] {
         let mut slow = connect_h2(&server, &tls, window).await;
         let response = call_path(&mut slow.requests, "/large").await.unwrap();
@@ -231,11 +231,11 @@ async fn unread_response_closes_connection() {
             0,
             "window {window}: the response holds its permit"
         );
-        assert_eq!(check(other.clone()).await.unwrap(), SERVING);
+        assert_eq!(check(other_client.clone()).await.unwrap(), SERVING);
         let closed = timeout(LONG, slow.connection).await.expect("it is closed").unwrap();
         drop((closed, response));
         drop(timeout(LONG, permits.acquire()).await.expect("the permit is released").unwrap());
-        assert_eq!(check(other.clone()).await.unwrap(), SERVING);
+        assert_eq!(check(other_client.clone()).await.unwrap(), SERVING);
     }
     assert_eq!(server.stats.connections_stuck.load(Ordering::Relaxed), 3);
 }
@@ -243,7 +243,7 @@ async fn unread_response_closes_connection() {
 /// A response may outlast the stall timeout while bytes flow. Its permit is held until the end.
 #[tokio::test]
 async fn slow_reader_receives_full_response() {
-    let limits = ServerLimits { response_stall_timeout: SHORT, ..ServerLimits::standard() };
+    let limits = ServerLimits { response_stall_timeout: SHORT_TIMEOUT, ..ServerLimits::standard() };
     let (server, tls, permits) = start_server_with_routes(limits).await;
     let mut slow = connect_h2(&server, &tls, 65_535).await;
     let mut body = call_path(&mut slow.requests, "/large").await.unwrap().into_body();
@@ -256,11 +256,11 @@ async fn slow_reader_receives_full_response() {
             assert_eq!(permits.available_permits(), 0);
         }
         // Each pause is below the timeout, but their total is far above it.
-        tokio::time::sleep(SHORT / 8).await;
+        tokio::time::sleep(SHORT_TIMEOUT / 8).await;
         body.flow_control().release_capacity(part).unwrap();
     }
     assert_eq!(received_bytes, LARGE_BYTES);
-    assert!(began.elapsed() > SHORT * 2, "{:?}", began.elapsed());
+    assert!(began.elapsed() > SHORT_TIMEOUT * 2, "{:?}", began.elapsed());
     drop(timeout(LONG, permits.acquire()).await.expect("the permit is released").unwrap());
     assert_eq!(server.stats.connections_stuck.load(Ordering::Relaxed), 0);
 }
@@ -268,7 +268,7 @@ async fn slow_reader_receives_full_response() {
 /// An incomplete message times out without affecting other calls on the connection.
 #[tokio::test]
 async fn stalled_message_returns_too_slow() {
-    let limits = ServerLimits { arrival_timeout: SHORT, ..ServerLimits::standard() };
+    let limits = ServerLimits { arrival_timeout: SHORT_TIMEOUT, ..ServerLimits::standard() };
     let (server, tls) = start_open_server(limits).await;
     let mut client = connect_h2(&server, &tls, 1 << 20).await;
     let request = request_to("/grpc.health.v1.Health/Check").body(()).unwrap();
@@ -305,7 +305,7 @@ async fn collect(request: http::Request<Body>) -> String {
 /// One stream pauses between messages, one trickles within a message, and one exceeds the allowed pause.
 #[tokio::test]
 async fn pauses_are_allowed_only_between_messages() {
-    let limits = ServerLimits { arrival_timeout: SHORT, ..ServerLimits::standard() };
+    let limits = ServerLimits { arrival_timeout: SHORT_TIMEOUT, ..ServerLimits::standard() };
     let (server, tls, _) = start_server_with_routes(limits).await;
     let mut client = connect_h2(&server, &tls, 1 << 20).await;
     let message = Bytes::from_static(&[0, 0, 0, 0, 3, 7, 7, 7]);
@@ -316,7 +316,7 @@ async fn pauses_are_allowed_only_between_messages() {
 
     let (response, mut body) = begin(&mut client).await;
     for _ in 0..3 {
-        tokio::time::sleep(SHORT * 3 / 2).await;
+        tokio::time::sleep(SHORT_TIMEOUT * 3 / 2).await;
         body.send_data(message.clone(), false).unwrap();
     }
     body.send_data(Bytes::new(), true).unwrap();
@@ -329,7 +329,7 @@ async fn pauses_are_allowed_only_between_messages() {
         for byte in 0..message.len() - 1 {
             // The call may already have been rejected.
             let _ = body.send_data(message.slice(byte..=byte), false);
-            tokio::time::sleep(SHORT / 4).await;
+            tokio::time::sleep(SHORT_TIMEOUT / 4).await;
         }
         std::future::pending::<()>().await;
     };
@@ -348,17 +348,17 @@ async fn pauses_are_allowed_only_between_messages() {
 /// Sends many times the connection's buffer limit through one stream.
 #[tokio::test]
 async fn complete_messages_release_buffer_space() {
-    const MESSAGE: usize = 400 << 10;
+    const MESSAGE_BYTES: usize = 400 << 10;
     let limits = ServerLimits {
-        unfinished_bytes_per_connection_max: 2 * MESSAGE,
+        unfinished_bytes_per_connection_max: 2 * MESSAGE_BYTES,
         ..ServerLimits::standard()
     };
     let (server, tls, _) = start_server_with_routes(limits).await;
     let mut client = connect_h2(&server, &tls, 1 << 20).await;
     let request = request_to("/collect").body(()).unwrap();
     let (response, mut body) = client.requests.send_request(request, false).unwrap();
-    let length = u32::try_from(MESSAGE).unwrap().to_be_bytes();
-    let message = Bytes::from([&[0][..], &length, &vec![1; MESSAGE]].concat());
+    let length = u32::try_from(MESSAGE_BYTES).unwrap().to_be_bytes();
+    let message = Bytes::from([&[0][..], &length, &vec![1; MESSAGE_BYTES]].concat());
     for _ in 0..20 {
         body.send_data(message.clone(), false).unwrap();
     }
@@ -394,10 +394,10 @@ async fn late_response_returns_deadline_exceeded() {
 /// afterwards.
 #[tokio::test]
 async fn unfinished_messages_are_bounded() {
-    const HALF: usize = 400 << 10;
+    const PARTIAL_MESSAGE_BYTES: usize = 400 << 10;
     // The per-connection limit, the total limit, and the messages started on each connection: one more than fits.
-    for (per_connection, total, begun) in
-        [(2 * HALF, 9 * HALF, &[3][..]), (9 * HALF, 2 * HALF, &[3]), (2 * HALF, 3 * HALF, &[2, 2])]
+    for (per_connection, total, messages_per_connection) in
+        [(2 * PARTIAL_MESSAGE_BYTES, 9 * PARTIAL_MESSAGE_BYTES, &[3][..]), (9 * PARTIAL_MESSAGE_BYTES, 2 * PARTIAL_MESSAGE_BYTES, &[3]), (2 * PARTIAL_MESSAGE_BYTES, 3 * PARTIAL_MESSAGE_BYTES, &[2, 2])]
     {
         let limits = ServerLimits {
             unfinished_bytes_per_connection_max: per_connection,
@@ -407,11 +407,11 @@ async fn unfinished_messages_are_bounded() {
         let (server, tls, _) = start_server_with_routes(limits).await;
         let (mut responses, mut bodies) = (FuturesUnordered::new(), Vec::new());
         let mut clients = Vec::new();
-        for &count in begun {
+        for &count in messages_per_connection {
             let mut client = connect_h2(&server, &tls, 1 << 20).await;
             for _ in 0..count {
                 let (response, mut body) = begin(&mut client).await;
-                body.send_data(Bytes::from(vec![1; HALF]), false).unwrap();
+                body.send_data(Bytes::from(vec![1; PARTIAL_MESSAGE_BYTES]), false).unwrap();
                 responses.push(response_text(response));
                 bodies.push(body);
             }
@@ -425,12 +425,12 @@ async fn unfinished_messages_are_bounded() {
             let _ = body.send_data(Bytes::new(), true);
         }
         while let Some(received) = timeout(LONG, responses.next()).await.unwrap() {
-            assert_eq!(received, HALF.to_string());
+            assert_eq!(received, PARTIAL_MESSAGE_BYTES.to_string());
         }
         // All buffer space has been released.
         let (response, mut body) = begin(&mut clients[0]).await;
-        body.send_data(Bytes::from(vec![1; 2 * HALF]), true).unwrap();
-        assert_eq!(response_text(response).await, (2 * HALF).to_string());
+        body.send_data(Bytes::from(vec![1; 2 * PARTIAL_MESSAGE_BYTES]), true).unwrap();
+        assert_eq!(response_text(response).await, (2 * PARTIAL_MESSAGE_BYTES).to_string());
     }
 }
 

@@ -12,14 +12,14 @@ use tokio::time::timeout;
 use super::raw::connect_tls;
 use super::*;
 
-const PAGE: &str = "https://files.example.org";
-const OTHER_PAGE: &str = "https://elsewhere.example.org";
-const CHECK: &str = "/grpc.health.v1.Health/Check";
+const ALLOWED_ORIGIN: &str = "https://files.example.org";
+const OTHER_ORIGIN: &str = "https://elsewhere.example.org";
+const HEALTH_CHECK_PATH: &str = "/grpc.health.v1.Health/Check";
 /// Framed messages: an empty request, and a `SERVING` response.
 const EMPTY_REQUEST: [u8; 5] = [0; 5];
 const SERVING_RESPONSE: [u8; 7] = [0, 0, 0, 0, 2, 8, 1];
 /// The flag of a gRPC-Web trailers frame.
-const TRAILERS: u8 = 0x80;
+const TRAILERS_FLAG: u8 = 0x80;
 
 #[derive(Clone, Copy, Debug)]
 enum Http {
@@ -96,7 +96,7 @@ async fn send_http1(
     let mut response = Vec::new();
     stream.read_to_end(&mut response).await.unwrap();
 
-    let head_bytes = response.windows(4).position(|four| four == b"\r\n\r\n").unwrap();
+    let head_bytes = response.windows(4).position(|window| window == b"\r\n\r\n").unwrap();
     let head = std::str::from_utf8(&response[..head_bytes]).unwrap();
     let mut lines = head.split("\r\n");
     let status: u16 = lines.next().unwrap().split(' ').nth(1).unwrap().parse().unwrap();
@@ -128,12 +128,12 @@ async fn send_http1(
     response
 }
 
-fn request(method: &str, path: &str, page: &str, more: &[(&str, &str)]) -> Request<Bytes> {
+fn request(method: &str, path: &str, origin: &str, extra_headers: &[(&str, &str)]) -> Request<Bytes> {
     let mut request = Request::builder()
         .method(method)
         .uri(format!("https://localhost{path}"))
-        .header("origin", page);
-    for (name, value) in more {
+        .header("origin", origin);
+    for (name, value) in extra_headers {
         request = request.header(*name, *value);
     }
     let body = if method == "POST" { Bytes::from_static(&EMPTY_REQUEST) } else { Bytes::new() };
@@ -141,17 +141,17 @@ fn request(method: &str, path: &str, page: &str, more: &[(&str, &str)]) -> Reque
 }
 
 /// A CORS preflight request.
-fn preflight(page: &str) -> Request<Bytes> {
+fn preflight(origin: &str) -> Request<Bytes> {
     let headers = [
         ("access-control-request-method", "POST"),
         ("access-control-request-headers", "authorization,content-type,x-grpc-web"),
     ];
-    request("OPTIONS", CHECK, page, &headers)
+    request("OPTIONS", HEALTH_CHECK_PATH, origin, &headers)
 }
 
-fn call(path: &str, page: &str) -> Request<Bytes> {
+fn call(path: &str, origin: &str) -> Request<Bytes> {
     let headers = [("content-type", "application/grpc-web+proto"), ("x-grpc-web", "1")];
-    request("POST", path, page, &headers)
+    request("POST", path, origin, &headers)
 }
 
 fn header<'a>(response: &'a Response<Bytes>, name: &str) -> Option<&'a str> {
@@ -161,24 +161,24 @@ fn header<'a>(response: &'a Response<Bytes>, name: &str) -> Option<&'a str> {
 /// An allowed origin can call, and can read both responses and error statuses.
 #[tokio::test]
 async fn allowed_origin_can_call() {
-    let (server, tls) = start_with_origins(&["http://localhost:5173", PAGE]).await;
+    let (server, tls) = start_with_origins(&["http://localhost:5173", ALLOWED_ORIGIN]).await;
     for http in [Http::One, Http::Two] {
-        let cors = send(&server, &tls, http, preflight(PAGE)).await;
+        let cors = send(&server, &tls, http, preflight(ALLOWED_ORIGIN)).await;
         assert_eq!(cors.status(), 200, "{http:?}");
-        assert_eq!(header(&cors, "access-control-allow-origin"), Some(PAGE));
+        assert_eq!(header(&cors, "access-control-allow-origin"), Some(ALLOWED_ORIGIN));
         assert_eq!(header(&cors, "access-control-allow-methods"), Some("POST"));
         let allowed = header(&cors, "access-control-allow-headers").unwrap();
         assert_eq!(allowed, "authorization,content-type,x-grpc-web");
 
-        let response = send(&server, &tls, http, call(CHECK, PAGE)).await;
+        let response = send(&server, &tls, http, call(HEALTH_CHECK_PATH, ALLOWED_ORIGIN)).await;
         assert_eq!(response.status(), 200, "{http:?}");
         assert_eq!(header(&response, "content-type"), Some("application/grpc-web+proto"));
-        assert_eq!(header(&response, "access-control-allow-origin"), Some(PAGE));
+        assert_eq!(header(&response, "access-control-allow-origin"), Some(ALLOWED_ORIGIN));
         let trailers = response.body().strip_prefix(&SERVING_RESPONSE[..]).expect("it serves");
-        assert_eq!(trailers.first(), Some(&TRAILERS));
+        assert_eq!(trailers.first(), Some(&TRAILERS_FLAG));
         assert!(String::from_utf8_lossy(trailers).contains("grpc-status:0"), "{trailers:?}");
 
-        let rejected = send(&server, &tls, http, call("/no.such.Service/Check", PAGE)).await;
+        let rejected = send(&server, &tls, http, call("/no.such.Service/Check", ALLOWED_ORIGIN)).await;
         assert_eq!(header(&rejected, "grpc-status"), Some("12"), "{http:?}");
         let exposed = header(&rejected, "access-control-expose-headers").unwrap();
         assert!(exposed.contains("grpc-status") && exposed.contains("grpc-status-details-bin"));
@@ -188,9 +188,9 @@ async fn allowed_origin_can_call() {
 
 #[tokio::test]
 async fn other_origins_fail_preflight() {
-    let (server, tls) = start_with_origins(&[PAGE]).await;
+    let (server, tls) = start_with_origins(&[ALLOWED_ORIGIN]).await;
     for http in [Http::One, Http::Two] {
-        let cors = send(&server, &tls, http, preflight(OTHER_PAGE)).await;
+        let cors = send(&server, &tls, http, preflight(OTHER_ORIGIN)).await;
         assert_eq!(header(&cors, "access-control-allow-origin"), None, "{http:?}");
     }
 }
@@ -199,9 +199,9 @@ async fn other_origins_fail_preflight() {
 #[tokio::test]
 async fn grpc_web_is_disabled_without_origins() {
     let (server, tls) = start_with_origins(&[]).await;
-    let cors = send(&server, &tls, Http::Two, preflight(PAGE)).await;
+    let cors = send(&server, &tls, Http::Two, preflight(ALLOWED_ORIGIN)).await;
     assert_eq!((cors.status().as_u16(), header(&cors, "access-control-allow-origin")), (405, None));
-    let response = send(&server, &tls, Http::Two, call(CHECK, PAGE)).await;
+    let response = send(&server, &tls, Http::Two, call(HEALTH_CHECK_PATH, ALLOWED_ORIGIN)).await;
     assert_eq!(response.status(), 415);
 
     let mut only_http1 = ClientConfig::clone(&tls);

@@ -32,12 +32,12 @@ fn assert_framed_message(frames: &[Bytes]) {
 async fn request_pieces_are_sent_without_copying() {
     let mut request = Request::new(Body::empty());
     let pieces = parts();
-    let large = pieces[1].as_ptr();
+    let large_buffer_ptr = pieces[1].as_ptr();
     attach(request.extensions_mut(), pieces);
     replace_request_body(&mut request);
     let (data, trailers) = frames_of(request.into_body()).await;
     assert_framed_message(&data);
-    assert!(data.iter().any(|piece| piece.as_ptr() == large));
+    assert!(data.iter().any(|piece| piece.as_ptr() == large_buffer_ptr));
     assert!(trailers.is_none(), "requests have no trailers");
 }
 

@@ -49,7 +49,7 @@ impl ServedStream {
         preface_deadline: Instant,
         stats: Arc<ServerStats>,
     ) -> Self {
-        let first = Instant::now() + traffic.check_interval();
+        let first_check = Instant::now() + traffic.check_interval();
         let peer = stream.get_ref().1.peer_certificates().and_then(process_of_certificate);
         Self {
             info: ConnectionInfo { tls: stream.connect_info(), peer, traffic },
@@ -57,7 +57,7 @@ impl ServedStream {
             closing: Box::pin(closing.cancelled_owned()),
             preface_left: PREFACE_BYTES,
             preface_deadline,
-            next_check: Box::pin(sleep_until(preface_deadline.min(first))),
+            next_check: Box::pin(sleep_until(preface_deadline.min(first_check))),
             ended: false,
             failed: None,
             stats,

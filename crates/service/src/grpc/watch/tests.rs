@@ -63,7 +63,7 @@ async fn run_observed<F: Future<Output = ()>>(
         };
         Ok::<_, Infallible>(response)
     });
-    let watch = Observer::start(ObserverOptions {
+    let observer = Observer::start(ObserverOptions {
         methods: methods(),
         reasons: &["NOT_YOURS"],
         audit_log: Some(&path),
@@ -71,9 +71,9 @@ async fn run_observed<F: Future<Output = ()>>(
         ..ObserverOptions::new("worker")
     })
     .unwrap();
-    let metrics = watch.metrics();
-    calls(watch.layer(tower::util::BoxCloneService::new(service))).await;
-    drop(watch);
+    let metrics = observer.metrics();
+    calls(observer.layer(tower::util::BoxCloneService::new(service))).await;
+    drop(observer);
     let text = std::fs::read_to_string(&path).unwrap();
     let lines = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     (lines, metrics.text().unwrap())
@@ -109,8 +109,8 @@ async fn calls_are_counted_and_audited_with_reason() {
         assert_eq!(line["user_agent"], "tool/1.2");
     }
     assert!(text.contains("coffer_refused_total{reason=\"NOT_YOURS\"} 2"), "{text}");
-    let good = "grpc_code=\"OK\",grpc_method=\"Good\",grpc_service=\"a.B\",grpc_type=\"unary\"} 1";
-    assert!(text.contains(good), "{text}");
+    let ok_counter_line = "grpc_code=\"OK\",grpc_method=\"Good\",grpc_service=\"a.B\",grpc_type=\"unary\"} 1";
+    assert!(text.contains(ok_counter_line), "{text}");
 }
 
 #[tokio::test]

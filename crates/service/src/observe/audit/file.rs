@@ -218,22 +218,22 @@ mod tests {
     #[test]
     fn failed_reopen_keeps_old_file() {
         let dir = tempfile::tempdir().unwrap();
-        let (here, away) = (dir.path().join("here"), dir.path().join("away"));
-        std::fs::create_dir(&here).unwrap();
+        let (log_dir, moved_dir) = (dir.path().join("here"), dir.path().join("away"));
+        std::fs::create_dir(&log_dir).unwrap();
         let lost = lost();
         let mut log =
-            Writer::open(&here.join("audit.jsonl"), FILE_BYTES_MAX, lost.clone()).unwrap();
-        std::fs::rename(&here, &away).unwrap();
+            Writer::open(&log_dir.join("audit.jsonl"), FILE_BYTES_MAX, lost.clone()).unwrap();
+        std::fs::rename(&log_dir, &moved_dir).unwrap();
         for line in ["first", "second"] {
             log.write(line.as_bytes());
             log.flush();
         }
-        assert_eq!(std::fs::read_to_string(away.join("audit.jsonl")).unwrap(), "first\nsecond\n");
-        std::fs::create_dir(&here).unwrap();
+        assert_eq!(std::fs::read_to_string(moved_dir.join("audit.jsonl")).unwrap(), "first\nsecond\n");
+        std::fs::create_dir(&log_dir).unwrap();
         log.flush();
         log.write(b"third");
         log.flush();
-        assert_eq!(std::fs::read_to_string(here.join("audit.jsonl")).unwrap(), "third\n");
+        assert_eq!(std::fs::read_to_string(log_dir.join("audit.jsonl")).unwrap(), "third\n");
         assert_eq!(lost.get(), 0);
     }
 

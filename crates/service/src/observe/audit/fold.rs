@@ -86,7 +86,7 @@ impl Deduplicator {
     fn group_key(&mut self, event: &Event) -> u64 {
         let Event { subject, decision, reason, user_agent, action, objects, .. } = event;
         // Ignore the port, which differs per connection.
-        let from = event.from.as_deref().map(address_of);
+        let from = event.from.as_deref().map(strip_port);
         if *decision == Decision::Allowed {
             return self.hasher.hash_one((action, subject, from, user_agent, objects, reason));
         }
@@ -106,7 +106,7 @@ impl Deduplicator {
 }
 
 /// An address without its port.
-fn address_of(from: &str) -> &str {
+fn strip_port(from: &str) -> &str {
     match from.rsplit_once(':') {
         Some((address, _)) if !address.contains(':') || address.ends_with(']') => address,
         _ => from,
@@ -119,14 +119,14 @@ mod tests {
     use crate::observe::audit::log::tests::event;
 
     #[test]
-    fn address_of_strips_port() {
+    fn port_is_stripped() {
         for (from, address) in [
             ("192.0.2.1:7", "192.0.2.1"),
             ("192.0.2.1", "192.0.2.1"),
             ("[2001:db8::1]:7", "[2001:db8::1]"),
             ("2001:db8::1", "2001:db8::1"),
         ] {
-            assert_eq!(address_of(from), address);
+            assert_eq!(strip_port(from), address);
         }
     }
 

@@ -311,11 +311,11 @@ pub(super) mod tests {
 
     #[test]
     fn forwarding_servers_collect_only_rejections() {
-        let mut called = event("put", Decision::Allowed);
-        called.method = Some("/a.B/Put".into());
-        assert!(called.is_collected(Collect::All));
-        assert!(!called.is_collected(Collect::Refusals));
-        let rejected = Event { decision: Decision::Failed, ..called };
+        let mut call_event = event("put", Decision::Allowed);
+        call_event.method = Some("/a.B/Put".into());
+        assert!(call_event.is_collected(Collect::All));
+        assert!(!call_event.is_collected(Collect::Refusals));
+        let rejected = Event { decision: Decision::Failed, ..call_event };
         assert!(rejected.is_collected(Collect::Refusals));
         assert!(!rejected.is_collected(Collect::Nothing));
         let unavailable = Event { code: Some("UNAVAILABLE"), ..rejected.clone() };

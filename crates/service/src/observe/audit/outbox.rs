@@ -126,13 +126,13 @@ impl Outbox {
 
     /// Waits until the currently buffered lines have been delivered.
     pub(super) async fn flush(&self) {
-        let ends = Series::ALL.map(|series| {
+        let end_positions = Series::ALL.map(|series| {
             let queue = self.queue(series);
             (series, queue.first + queue.lines.len() as u64)
         });
         loop {
             let delivered = self.0.delivered.notified();
-            if ends.iter().all(|(series, end)| self.queue(*series).first >= *end) {
+            if end_positions.iter().all(|(series, end)| self.queue(*series).first >= *end) {
                 return;
             }
             self.0.wake.notify_one();
@@ -273,17 +273,17 @@ mod tests {
         let (outbox, _) = outbox();
         outbox.push(Series::Changes, b"one".to_vec(), loss_line);
         let stop = CancellationToken::new();
-        let (attempts, firsts) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+        let (attempts, first_sequence_numbers) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
         let send = |batches: Vec<Batch>| {
             let attempt = attempts.fetch_add(1, Ordering::Relaxed);
-            firsts.lock().extend(batches.iter().map(|batch| batch.first));
+            first_sequence_numbers.lock().extend(batches.iter().map(|batch| batch.first));
             if attempt == 3 {
                 stop.cancel();
             }
             std::future::ready(if attempt < 2 { Err(()) } else { Ok(0) })
         };
         outbox.deliver_every(Duration::from_millis(1), stop.clone(), send).await;
-        assert_eq!(*firsts.lock(), [1, 1, 1]);
+        assert_eq!(*first_sequence_numbers.lock(), [1, 1, 1]);
         assert_eq!(outbox.bytes(), 0);
     }
 }

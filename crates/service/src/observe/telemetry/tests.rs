@@ -125,15 +125,15 @@ async fn handle_calls() -> Arc<Metrics> {
         };
         Ok::<_, Infallible>(response)
     });
-    let watch = Observer::start(ObserverOptions {
+    let observer = Observer::start(ObserverOptions {
         methods: methods.into(),
         reasons: &["DISK_FAILED"],
         quiet: &["/a.B/Often"],
         ..ObserverOptions::new("worker")
     })
     .unwrap();
-    let metrics = watch.metrics();
-    let watched = watch.layer(service);
+    let metrics = observer.metrics();
+    let watched = observer.layer(service);
     for path in ["/a.B/Good", "/a.B/Bad", "/canary-7f3a/canary-7f3a", "/a.B/Often"] {
         let request = Request::builder()
             .uri(format!("{path}?{CANARY}"))
@@ -174,12 +174,12 @@ async fn exports_spans_and_logs_without_call_data() {
 
     let collected = collector.0.lock();
     let mut bytes: Vec<u8> = Vec::new();
-    collected.spans.iter().for_each(|sent| sent.encode(&mut bytes).unwrap());
-    collected.lines.iter().for_each(|sent| sent.encode(&mut bytes).unwrap());
-    assert!(bytes.windows(6).any(|at| at == b"a.B/Go"), "the search must find exported strings");
-    assert!(!bytes.windows(CANARY.len()).any(|at| at == CANARY.as_bytes()), "{collected:?}");
+    collected.spans.iter().for_each(|export_request| export_request.encode(&mut bytes).unwrap());
+    collected.lines.iter().for_each(|export_request| export_request.encode(&mut bytes).unwrap());
+    assert!(bytes.windows(6).any(|window| window == b"a.B/Go"), "the search must find exported strings");
+    assert!(!bytes.windows(CANARY.len()).any(|window| window == CANARY.as_bytes()), "{collected:?}");
 
-    let resources = collected.spans.iter().flat_map(|sent| &sent.resource_spans);
+    let resources = collected.spans.iter().flat_map(|export_request| &export_request.resource_spans);
     let resources: Vec<_> = resources.collect();
     resources.iter().for_each(|it| check_resource(&it.resource.as_ref().unwrap().attributes));
     let spans: Vec<_> = resources
@@ -207,7 +207,7 @@ async fn exports_spans_and_logs_without_call_data() {
         assert!(span.trace_state.is_empty() && span.events.is_empty(), "{span:?}");
     }
 
-    let resources = collected.lines.iter().flat_map(|sent| &sent.resource_logs);
+    let resources = collected.lines.iter().flat_map(|export_request| &export_request.resource_logs);
     let resources: Vec<_> = resources.collect();
     resources.iter().for_each(|it| check_resource(&it.resource.as_ref().unwrap().attributes));
     let lines: Vec<_> = resources
@@ -237,9 +237,9 @@ async fn call(channel: Channel) {
 #[tokio::test]
 async fn nested_call_propagates_trace() {
     let (collector, address) = Collector::serve().await;
-    let (called, called_address) = Collector::serve().await;
+    let (downstream, downstream_address) = Collector::serve().await;
     let (export, _guard) = start_export(address);
-    let endpoint = Endpoint::from_shared(format!("http://{called_address}")).unwrap();
+    let endpoint = Endpoint::from_shared(format!("http://{downstream_address}")).unwrap();
     let channel = Channel::from(endpoint.connect_lazy());
     let (inner_channel, shutdown) = (channel.clone(), Shutdown::new());
     let service = service_fn(move |_: Request<Body>| {
@@ -251,21 +251,21 @@ async fn nested_call_propagates_trace() {
         }
     });
     let methods = vec![("/a.B/Good".to_owned(), "unary")];
-    let watch =
+    let observer =
         Observer::start(ObserverOptions { methods, ..ObserverOptions::new("worker") }).unwrap();
     let request = Request::builder()
         .uri("/a.B/Good")
         .header("traceparent", format!("00-{TRACE_ID}-{SPAN_ID}-01"))
         .header("tracestate", format!("vendor={CANARY}"));
-    watch.layer(service).oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
+    observer.layer(service).oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
     call(channel).await;
     export.stop().await;
 
     let collected = collector.0.lock();
     assert_eq!(collected.parents, [None]);
     let span = &collected.spans[0].resource_spans[0].scope_spans[0].spans[0];
-    let own = Some(format!("00-{TRACE_ID}-{}-01", hex::encode(&span.span_id)));
-    assert_eq!(called.0.lock().parents, [own.clone(), own, None]);
+    let expected_traceparent = Some(format!("00-{TRACE_ID}-{}-01", hex::encode(&span.span_id)));
+    assert_eq!(downstream.0.lock().parents, [expected_traceparent.clone(), expected_traceparent, None]);
 }
 
 #[tokio::test]
@@ -280,9 +280,9 @@ async fn no_endpoint_disables_export() {
 
 #[tokio::test]
 async fn unreachable_collector_counts_losses() {
-    let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = free.local_addr().unwrap();
-    drop(free);
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    drop(listener);
     let (export, _guard) = start_export(address);
     let metrics = handle_calls().await;
     export.stop().await;

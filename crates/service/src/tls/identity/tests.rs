@@ -2,8 +2,8 @@ use std::os::unix::fs::PermissionsExt;
 
 use super::*;
 
-const A: ClusterId = ClusterId::from_bytes([0xaa; 32]);
-const B: ClusterId = ClusterId::from_bytes([0xbb; 32]);
+const CLUSTER_A: ClusterId = ClusterId::from_bytes([0xaa; 32]);
+const CLUSTER_B: ClusterId = ClusterId::from_bytes([0xbb; 32]);
 
 fn open(dir: &Path, cluster: Option<&ClusterId>) -> Result<ProcessIdentity, IdentityError> {
     ProcessIdentity::load_or_create(dir, "worker", cluster)
@@ -20,9 +20,9 @@ fn identity_survives_reopen() {
         assert_eq!(ProcessIdentity::recorded(dir.path()).as_ref(), Some(identity.process_id()));
         (*identity.id(), identity.public_key())
     };
-    let again = open(dir.path(), None).unwrap();
-    assert_eq!((*again.id(), again.public_key()), (id, key));
-    assert_eq!(again.role(), "worker");
+    let reopened = open(dir.path(), None).unwrap();
+    assert_eq!((*reopened.id(), reopened.public_key()), (id, key));
+    assert_eq!(reopened.role(), "worker");
     let mode = fs::metadata(dir.path().join(FILE)).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 
@@ -34,12 +34,12 @@ fn identity_survives_reopen() {
 #[test]
 fn signature_binds_domain_and_cluster() {
     let dir = tempfile::tempdir().unwrap();
-    let identity = open(dir.path(), Some(&A)).unwrap();
-    let signature = identity.sign(Domain::Process, &A, b"hello");
+    let identity = open(dir.path(), Some(&CLUSTER_A)).unwrap();
+    let signature = identity.sign(Domain::Process, &CLUSTER_A, b"hello");
     let key = identity.public_key();
-    key.verify(Domain::Process, &A, b"hello", &signature).unwrap();
-    key.verify(Domain::Process, &B, b"hello", &signature).unwrap_err();
-    key.verify(Domain::Receipt, &A, b"hello", &signature).unwrap_err();
+    key.verify(Domain::Process, &CLUSTER_A, b"hello", &signature).unwrap();
+    key.verify(Domain::Process, &CLUSTER_B, b"hello", &signature).unwrap_err();
+    key.verify(Domain::Receipt, &CLUSTER_A, b"hello", &signature).unwrap_err();
 }
 
 #[test]
@@ -47,24 +47,24 @@ fn cluster_binding_is_permanent() {
     let dir = tempfile::tempdir().unwrap();
     let id = {
         let identity = open(dir.path(), None).unwrap();
-        identity.bind(&A).unwrap();
-        identity.bind(&A).unwrap();
-        let error = identity.bind(&B).unwrap_err();
+        identity.bind(&CLUSTER_A).unwrap();
+        identity.bind(&CLUSTER_A).unwrap();
+        let error = identity.bind(&CLUSTER_B).unwrap_err();
         assert!(
-            matches!(error, IdentityError::ForeignVolume { expected: B, found: A, .. }),
+            matches!(error, IdentityError::ForeignVolume { expected: CLUSTER_B, found: CLUSTER_A, .. }),
             "{error:?}"
         );
         *identity.id()
     };
-    let error = open(dir.path(), Some(&B)).unwrap_err();
+    let error = open(dir.path(), Some(&CLUSTER_B)).unwrap_err();
     assert!(
-        matches!(error, IdentityError::ForeignVolume { expected: B, found: A, .. }),
+        matches!(error, IdentityError::ForeignVolume { expected: CLUSTER_B, found: CLUSTER_A, .. }),
         "{error:?}"
     );
     assert!(error.to_string().contains("mount the correct volume"), "{error}");
-    for cluster in [None, Some(&A)] {
+    for cluster in [None, Some(&CLUSTER_A)] {
         let identity = open(dir.path(), cluster).unwrap();
-        assert_eq!((identity.cluster(), *identity.id()), (Some(A), id));
+        assert_eq!((identity.cluster(), *identity.id()), (Some(CLUSTER_A), id));
     }
 }
 
@@ -96,28 +96,28 @@ fn wrong_role_is_rejected() {
 #[test]
 fn corrupt_file_is_rejected_and_preserved() {
     let dir = tempfile::tempdir().unwrap();
-    drop(open(dir.path(), Some(&A)).unwrap());
+    drop(open(dir.path(), Some(&CLUSTER_A)).unwrap());
     let path = dir.path().join(FILE);
-    let good = fs::read(&path).unwrap();
-    assert_eq!(good.len(), FILE_BYTES);
-    let flipped = (0..good.len()).map(|at| {
-        let mut bad = good.clone();
-        bad[at] ^= 0x10;
-        bad
+    let original = fs::read(&path).unwrap();
+    assert_eq!(original.len(), FILE_BYTES);
+    let flipped = (0..original.len()).map(|position| {
+        let mut corrupted = original.clone();
+        corrupted[position] ^= 0x10;
+        corrupted
     });
-    let truncated = (0..good.len()).map(|len| good[..len].to_vec());
-    let longer = std::iter::once([&good[..], b"x"].concat());
-    for bad in flipped.chain(truncated).chain(longer) {
-        fs::write(&path, &bad).unwrap();
-        let error = open(dir.path(), Some(&A)).unwrap_err();
+    let truncated = (0..original.len()).map(|len| original[..len].to_vec());
+    let longer = std::iter::once([&original[..], b"x"].concat());
+    for corrupted in flipped.chain(truncated).chain(longer) {
+        fs::write(&path, &corrupted).unwrap();
+        let error = open(dir.path(), Some(&CLUSTER_A)).unwrap_err();
         assert!(
             matches!(error, IdentityError::Corrupt { .. } | IdentityError::UnknownVersion { .. }),
             "{error:?}"
         );
-        assert_eq!(fs::read(&path).unwrap(), bad);
+        assert_eq!(fs::read(&path).unwrap(), corrupted);
     }
-    fs::write(&path, &good).unwrap();
-    open(dir.path(), Some(&A)).unwrap();
+    fs::write(&path, &original).unwrap();
+    open(dir.path(), Some(&CLUSTER_A)).unwrap();
 }
 
 #[test]
