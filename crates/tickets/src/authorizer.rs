@@ -20,7 +20,7 @@ use crate::sessions::{Refusal, Sessions};
 /// Capacity of the caches of verified proofs and tickets.
 const CACHE_CAPACITY: usize = 16_384;
 /// Retry hint when the session table is full.
-const OVERLOAD_PAUSE: Duration = Duration::from_secs(5);
+const OVERLOAD_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The audiences that session proofs and tickets must be addressed to.
 #[derive(Clone, Copy, Debug)]
@@ -51,7 +51,7 @@ pub struct Authorizer {
 pub struct Admitted {
     ticket: Ticket,
     /// Bytes stored with this ticket so far.
-    used: AtomicU64,
+    used_bytes: AtomicU64,
 }
 
 fn ticket_status(error: &TicketError) -> Status {
@@ -105,7 +105,7 @@ impl Authorizer {
     }
 
     /// Checks that the session is still open and the ticket has not been revoked, as far as this server knows.
-    async fn is_open(&self, proof: &SessionProof, ticket: &Ticket) -> Result<(), Status> {
+    async fn check_not_revoked(&self, proof: &SessionProof, ticket: &Ticket) -> Result<(), Status> {
         let served = self.sessions.serve(proof, ticket.expires_unix_ms).await;
         served.map_err(|error| match error {
             // A user who still has access can request a new ticket.
@@ -122,7 +122,7 @@ impl Authorizer {
             Refusal::TooMany => {
                 let message = "too many active sessions on this server; try again later";
                 let (code, reason) = (Code::ResourceExhausted, Reason::Overloaded);
-                status_with_retry(code, reason, message, &[], OVERLOAD_PAUSE)
+                status_with_retry(code, reason, message, &[], OVERLOAD_RETRY_DELAY)
             }
         })
     }
@@ -138,7 +138,7 @@ impl Authorizer {
         note(request, |subject| subject.session = Some(proof.certificate.as_hash().to_string()));
         let admitted = self.admit_ticket(&proof, signed, now)?;
         note(request, |subject| subject.principal = Some(admitted.ticket.principal.to_string()));
-        self.is_open(&proof, &admitted.ticket).await?;
+        self.check_not_revoked(&proof, &admitted.ticket).await?;
         Ok(admitted)
     }
 
@@ -148,8 +148,8 @@ impl Authorizer {
         signed: &[u8],
         now: Present,
     ) -> Result<Arc<Admitted>, Status> {
-        let name = blake3::hash(signed);
-        if let Some(admitted) = self.tickets.get(&name) {
+        let cache_key = blake3::hash(signed);
+        if let Some(admitted) = self.tickets.get(&cache_key) {
             let ticket = &admitted.ticket;
             if ticket.session == proof.key && now.is_before(ticket.expires_unix_ms) {
                 return Ok(admitted);
@@ -160,9 +160,9 @@ impl Authorizer {
         let ticket = now
             .check(verify, |error| matches!(error, TicketError::Expired))
             .map_err(|error| ticket_status(&error))?;
-        let admitted = Arc::new(Admitted { ticket, used: AtomicU64::new(0) });
+        let admitted = Arc::new(Admitted { ticket, used_bytes: AtomicU64::new(0) });
         self.tickets
-            .get_or_insert_with(name, || Ok::<_, Status>(Arc::clone(&admitted)))
+            .get_or_insert_with(cache_key, || Ok::<_, Status>(Arc::clone(&admitted)))
             .map(|cached| if cached.ticket == admitted.ticket { cached } else { admitted })
     }
 }
@@ -185,9 +185,9 @@ impl Admitted {
         let Grant::Write { bytes_max, .. } = self.ticket.grant else {
             return Err(ticket_status(&TicketError::NotAllowed));
         };
-        let used = self.used.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes);
+        let used = self.used_bytes.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes);
         if used > bytes_max {
-            self.used.fetch_sub(bytes, Ordering::Relaxed);
+            self.used_bytes.fetch_sub(bytes, Ordering::Relaxed);
             let message = "the ticket's byte allowance is exhausted; request a new ticket";
             return Err(status(Code::PermissionDenied, Reason::TicketBudget, message, &[]));
         }

@@ -23,7 +23,7 @@ const SESSIONS_MAX: usize = 65_536;
 const SESSION_TTL: Duration = Duration::from_secs(5 * 60);
 
 /// How long the first call of a session waits for a member's response.
-const FIRST_WAIT: Duration = Duration::from_millis(500);
+const FIRST_CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The revocation state of recently served sessions.
 #[derive(Default)]
@@ -50,12 +50,12 @@ struct Key([u8; 32]);
 
 struct SessionState {
     certificate: CertificateHash,
-    used: Instant,
+    last_used: Instant,
     has_ended: bool,
     /// Tickets that expire at or before this time are revoked.
     void_until_ms: u64,
     /// When the last answered query about this session was sent, or when its first call stopped waiting for one.
-    checked: Option<Instant>,
+    checked_at: Option<Instant>,
 }
 
 /// Why a session's call is rejected.
@@ -101,25 +101,25 @@ impl Sessions {
         tokio::pin!(answered);
         // Register before checking, so that no notification is missed.
         answered.as_mut().enable();
-        if self.note(proof, expires_ms, Instant::now())? {
+        if self.record_call(proof, expires_ms, Instant::now())? {
             return Ok(());
         }
         self.wanted.notify_one();
-        let until = Instant::now() + FIRST_WAIT;
+        let deadline = Instant::now() + FIRST_CONFIRMATION_TIMEOUT;
         while !self.is_checked(key) {
-            if timeout_at(until, answered.as_mut()).await.is_err() {
+            if timeout_at(deadline, answered.as_mut()).await.is_err() {
                 if self.valid_for.is_some() {
                     return Err(Refusal::Unknown);
                 }
                 if let Some(known) = self.state().known.get_mut(&key) {
-                    known.checked = Some(Instant::now());
+                    known.checked_at = Some(Instant::now());
                 }
                 break;
             }
             answered.set(self.answered.notified());
             answered.as_mut().enable();
         }
-        self.note(proof, expires_ms, Instant::now()).map(|_| ())
+        self.record_call(proof, expires_ms, Instant::now()).map(|_| ())
     }
 
     /// Waits until a new session needs checking.
@@ -133,12 +133,12 @@ impl Sessions {
 
     /// Whether the session's last confirmation is still valid.
     fn is_confirmed(&self, known: &SessionState, now: Instant) -> bool {
-        let age = known.checked.map(|checked| now.saturating_duration_since(checked));
+        let age = known.checked_at.map(|checked| now.saturating_duration_since(checked));
         age.is_some_and(|age| self.valid_for.is_none_or(|time| age < time))
     }
 
     /// Records a call, and returns whether the session has a valid confirmation.
-    fn note(&self, proof: &SessionProof, expires_ms: u64, now: Instant) -> Result<bool, Refusal> {
+    fn record_call(&self, proof: &SessionProof, expires_ms: u64, now: Instant) -> Result<bool, Refusal> {
         let key = Key(*proof.key.as_bytes());
         let mut state = self.state();
         if let Some(known) = state.known.get_mut(&key) {
@@ -146,7 +146,7 @@ impl Sessions {
             if known.has_ended || known.certificate != proof.certificate {
                 return Err(Refusal::Ended);
             }
-            known.used = now;
+            known.last_used = now;
             if expires_ms <= known.void_until_ms {
                 return Err(Refusal::Void);
             }
@@ -154,17 +154,17 @@ impl Sessions {
             return Ok(is_valid);
         }
         if state.known.len() >= SESSIONS_MAX {
-            state.forget(now);
+            state.evict_expired(now);
         }
         if state.known.len() >= SESSIONS_MAX {
             return Err(Refusal::TooMany);
         }
         let known = SessionState {
             certificate: proof.certificate,
-            used: now,
+            last_used: now,
             has_ended: false,
             void_until_ms: 0,
-            checked: None,
+            checked_at: None,
         };
         state.known.insert(key, known);
         Ok(false)
@@ -174,21 +174,21 @@ impl Sessions {
     /// remain.
     pub fn next_query(&self, now: Instant) -> (SessionQuery, bool) {
         let mut state = self.state();
-        state.forget(now);
+        state.evict_expired(now);
         let from = state.asked.map_or(Bound::Unbounded, Bound::Excluded);
         let named = |(key, known): (&Key, &SessionState)| (*key, known.certificate);
         let open = |(_, known): &(&Key, &SessionState)| !known.has_ended;
-        let new = state.known.iter().filter(open).filter(|(_, known)| known.checked.is_none());
-        let mut asked: Vec<(Key, CertificateHash)> =
-            new.take(SESSIONS_PER_FEED).map(named).collect();
-        let in_turn = state.known.range((from, Bound::Unbounded)).filter(open);
-        let in_turn = in_turn.filter(|(_, known)| known.checked.is_some()).map(named);
-        asked.extend(in_turn.take(SESSIONS_PER_FEED - asked.len()));
+        let unchecked = state.known.iter().filter(open).filter(|(_, known)| known.checked_at.is_none());
+        let mut batch: Vec<(Key, CertificateHash)> =
+            unchecked.take(SESSIONS_PER_FEED).map(named).collect();
+        let round_robin = state.known.range((from, Bound::Unbounded)).filter(open);
+        let round_robin = round_robin.filter(|(_, known)| known.checked_at.is_some()).map(named);
+        batch.extend(round_robin.take(SESSIONS_PER_FEED - batch.len()));
         // A partial batch means that the round-robin cursor reached the end, so the next batch starts from the
         // beginning.
-        let has_more = asked.len() == SESSIONS_PER_FEED;
-        state.asked = has_more.then(|| asked.last().map(|it| it.0)).flatten();
-        (SessionQuery { sessions: asked, asked: now }, has_more)
+        let has_more = batch.len() == SESSIONS_PER_FEED;
+        state.asked = has_more.then(|| batch.last().map(|it| it.0)).flatten();
+        (SessionQuery { sessions: batch, asked: now }, has_more)
     }
 
     /// Applies a member's response: the ended sessions, and the revoked tickets of the others.
@@ -203,13 +203,13 @@ impl Sessions {
         for (key, _) in &query.sessions {
             if let Some(known) = state.known.get_mut(key) {
                 // The response reflects a state at least as recent as the query.
-                known.checked = Some(query.asked);
+                known.checked_at = Some(query.asked);
             }
         }
         let at = |index: u32| query.sessions.get(usize::try_from(index).unwrap_or(usize::MAX));
         for (key, _) in ended.iter().filter_map(|index| at(*index)) {
             if let Some(known) = state.known.get_mut(key) {
-                (known.has_ended, known.used) = (true, now);
+                (known.has_ended, known.last_used) = (true, now);
             }
         }
         for void in void {
@@ -227,8 +227,8 @@ impl Sessions {
 }
 
 impl State {
-    fn forget(&mut self, now: Instant) {
-        self.known.retain(|_, known| now.saturating_duration_since(known.used) < SESSION_TTL);
+    fn evict_expired(&mut self, now: Instant) {
+        self.known.retain(|_, known| now.saturating_duration_since(known.last_used) < SESSION_TTL);
     }
 }
 
@@ -253,7 +253,7 @@ mod tests {
     }
 
     fn served(sessions: &Sessions, proof: &SessionProof, now: Instant) -> Result<(), Refusal> {
-        sessions.note(proof, 1000, now).map(|_| ())
+        sessions.record_call(proof, 1000, now).map(|_| ())
     }
 
     #[test]
@@ -263,7 +263,7 @@ mod tests {
         let (query, _) = sessions.next_query(now);
         sessions.learn(&query, &[], &[wire::VoidTickets { session: 0, until_ms: 1000 }], now);
         assert_eq!(served(&sessions, &proof(1, b"c"), now), Err(Refusal::Void));
-        assert_eq!(sessions.note(&proof(1, b"c"), 1001, now), Ok(true), "one that was given since");
+        assert_eq!(sessions.record_call(&proof(1, b"c"), 1001, now), Ok(true), "one that was given since");
     }
 
     /// A revoked ticket is rejected even by a node that has not seen the session. If no member responds, the first call
@@ -271,19 +271,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn first_call_waits_for_member() {
         let sessions = std::sync::Arc::new(Sessions::default());
-        let asked = std::sync::Arc::clone(&sessions);
+        let member_sessions = std::sync::Arc::clone(&sessions);
         let member = tokio::spawn(async move {
-            asked.wanted().await;
-            let ((query, _), now) = (asked.next_query(Instant::now()), Instant::now());
-            asked.learn(&query, &[], &[wire::VoidTickets { session: 0, until_ms: 1000 }], now);
+            member_sessions.wanted().await;
+            let ((query, _), now) = (member_sessions.next_query(Instant::now()), Instant::now());
+            member_sessions.learn(&query, &[], &[wire::VoidTickets { session: 0, until_ms: 1000 }], now);
         });
         assert_eq!(sessions.serve(&proof(1, b"c"), 1000).await, Err(Refusal::Void));
         member.await.unwrap();
         let began = Instant::now();
         assert_eq!(sessions.serve(&proof(2, b"c"), 1000).await, Ok(()));
-        assert_eq!(began.elapsed(), FIRST_WAIT);
+        assert_eq!(began.elapsed(), FIRST_CONFIRMATION_TIMEOUT);
         assert_eq!(sessions.serve(&proof(2, b"c"), 1000).await, Ok(()));
-        assert_eq!(began.elapsed(), FIRST_WAIT, "only the first one waits");
+        assert_eq!(began.elapsed(), FIRST_CONFIRMATION_TIMEOUT, "only the first one waits");
     }
 
     /// A peer that cannot reach a member stops serving, even sessions that it served before.
@@ -341,9 +341,9 @@ mod tests {
             sessions.learn(&query, &[], &[], now);
         }
         sessions.state().asked = None;
-        let asked: Vec<usize> =
+        let batch_sizes: Vec<usize> =
             (0..4).map(|_| sessions.next_query(now).0.sessions().len()).collect();
-        assert_eq!(asked, [SESSIONS_PER_FEED, SESSIONS_PER_FEED, 1, SESSIONS_PER_FEED]);
+        assert_eq!(batch_sizes, [SESSIONS_PER_FEED, SESSIONS_PER_FEED, 1, SESSIONS_PER_FEED]);
         let max = u32::try_from(SESSIONS_MAX).unwrap();
         for number in count..max {
             served(&sessions, &proof(number, b"c"), now).unwrap();
