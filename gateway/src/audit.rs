@@ -88,8 +88,8 @@ impl AuditService for AuditCalls {
 
 /// Rejects a request that has no bearer token but sets fields that only the files API handles. Plaintext paths must not
 /// reach the members.
-fn needs_token(has_such_field: bool) -> Result<(), Status> {
-    if !has_such_field {
+fn needs_token(uses_files_api_field: bool) -> Result<(), Status> {
+    if !uses_files_api_field {
         return Ok(());
     }
     let text = "`path`, `decision` and `newest_first` need the header `authorization: Bearer <token>`; log in first";

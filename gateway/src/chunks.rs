@@ -26,10 +26,10 @@ use crate::authenticator::Authenticator;
 use crate::cluster::Cluster;
 
 /// Retry hint when the gateway is overloaded.
-const OVERLOAD_PAUSE: Duration = Duration::from_millis(200);
+const OVERLOAD_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The budget for responses that clients have not read yet, as a multiple of the in-flight budget. It is separate so
 /// that slow readers delay only each other.
-const UNREAD_FACTOR: usize = 4;
+const UNREAD_BUDGET_FACTOR: usize = 4;
 /// Minimum charge of a call against the in-flight budget.
 const CALL_BYTES_MIN: usize = 4 << 10;
 
@@ -52,16 +52,16 @@ impl Chunks {
     ) -> Self {
         let permits = usize::try_from(in_flight_bytes).unwrap_or(Semaphore::MAX_PERMITS);
         let bound = |permits: usize| Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS)));
-        let unread = bound(permits.saturating_mul(UNREAD_FACTOR));
+        let unread = bound(permits.saturating_mul(UNREAD_BUDGET_FACTOR));
         Self { cluster, authenticator, in_flight: bound(permits), unread, served, shutdown }
     }
 
     /// Exports the use of the in-flight budget as metrics.
     pub(crate) fn show_in(&self, metrics: &Metrics) {
         let in_flight = Arc::clone(&self.in_flight);
-        let all = in_flight.available_permits();
+        let total_permits = in_flight.available_permits();
         metrics
-            .limit("chunk_bytes", move || (all.saturating_sub(in_flight.available_permits()), all));
+            .limit("chunk_bytes", move || (total_permits.saturating_sub(in_flight.available_permits()), total_permits));
     }
 
     /// Converts a failure to a status. If the nodes have a newer layout, refreshes the view and asks the caller to
@@ -82,7 +82,7 @@ impl Chunks {
                     Reason::LayoutChanged,
                     message,
                     &[],
-                    OVERLOAD_PAUSE,
+                    OVERLOAD_RETRY_DELAY,
                 )
             }
         }
@@ -98,7 +98,7 @@ fn try_reserve(bound: &Arc<Semaphore>, bytes: usize) -> Result<OwnedSemaphorePer
     let permits = u32::try_from(bytes.max(CALL_BYTES_MIN)).unwrap_or(u32::MAX);
     Arc::clone(bound).try_acquire_many_owned(permits).map_err(|_| {
         let message = "the gateway is overloaded; try again shortly";
-        status_with_retry(Code::ResourceExhausted, Reason::Overloaded, message, &[], OVERLOAD_PAUSE)
+        status_with_retry(Code::ResourceExhausted, Reason::Overloaded, message, &[], OVERLOAD_RETRY_DELAY)
     })
 }
 
@@ -139,14 +139,14 @@ impl ChunkService for Chunks {
         if is_remote {
             self.served.take(bytes);
         }
-        let named: Vec<(ChunkId, Bytes)> = chunks
+        let chunks_with_ids: Vec<(ChunkId, Bytes)> = chunks
             .into_iter()
             .map(|bytes| SealedChunk::hash(bytes).map(|chunk| (chunk.id(), chunk.into_bytes())))
             .collect::<Result<_, ChunkError>>()
             .map_err(|error| invalid(Reason::ChunkTooLarge, &error.to_string()))?;
         let view = self.cluster.view()?;
         let replicator = Replicator { view: &view, proof: &proof };
-        match replicator.put(&ticket, &named, &self.shutdown, permit).await {
+        match replicator.put(&ticket, &chunks_with_ids, &self.shutdown, permit).await {
             Ok(stored) => Ok(Response::new(pb::PutChunksResponse { stored })),
             Err(failure) => Err(self.failure_status(failure).await),
         }

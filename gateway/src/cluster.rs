@@ -31,7 +31,7 @@ const NODE_IN_FLIGHT_BYTES: usize = 24 << 20;
 
 pub(crate) struct Cluster {
     id: ClusterId,
-    followed: RwLock<Arc<DescriptorChain>>,
+    descriptor_chain: RwLock<Arc<DescriptorChain>>,
     members: Arc<Members>,
     channels: ChannelPool,
     view: RwLock<Option<Arc<View>>>,
@@ -47,8 +47,8 @@ impl Cluster {
         let options =
             ChannelOptions { request_timeout: Some(NODE_TIMEOUT), ..ChannelOptions::standard() };
         let channels = ChannelPool::new(tls, options, 4096);
-        let followed = RwLock::new(Arc::new(DescriptorChain::new(descriptor)));
-        Self { id, followed, members, channels, view: RwLock::new(None) }
+        let descriptor_chain = RwLock::new(Arc::new(DescriptorChain::new(descriptor)));
+        Self { id, descriptor_chain, members, channels, view: RwLock::new(None) }
     }
 
     /// The current view. Fails until the first refresh has succeeded.
@@ -79,8 +79,8 @@ impl Cluster {
 
     /// Fetches the descriptors, layouts and node status from the members.
     pub(crate) async fn refresh(&self) -> Result<(), Status> {
-        let known = Arc::clone(&self.followed.read());
-        let known_number = known.descriptor.number;
+        let known_chain = Arc::clone(&self.descriptor_chain.read());
+        let known_number = known_chain.descriptor.number;
         let response = self
             .members
             .ask(async |channel| {
@@ -93,17 +93,17 @@ impl Cluster {
             .await?;
         let (records, status) = response;
         let damaged = |error: &dyn std::fmt::Display| Status::internal(error.to_string());
-        let mut followed = DescriptorChain::clone(&known);
-        followed.follow(&self.id, &records.successors).map_err(|error| damaged(&error))?;
-        let followed = Arc::new(followed);
-        let descriptor = &followed.descriptor;
+        let mut descriptor_chain = DescriptorChain::clone(&known_chain);
+        descriptor_chain.follow(&self.id, &records.successors).map_err(|error| damaged(&error))?;
+        let descriptor_chain = Arc::new(descriptor_chain);
+        let descriptor = &descriptor_chain.descriptor;
         if descriptor.number > known_number {
             tracing::info!(number = descriptor.number, "descriptor updated");
             self.members.follow(&descriptor.members);
-            let mut known = self.followed.write();
-            *known = Arc::clone(&followed);
+            let mut known_chain = self.descriptor_chain.write();
+            *known_chain = Arc::clone(&descriptor_chain);
         }
-        let verify = |signed: &[u8]| followed.verify_layout(signed, &self.id);
+        let verify = |signed: &[u8]| descriptor_chain.verify_layout(signed, &self.id);
         let layout = verify(&records.layout).map_err(|error| damaged(&error))?;
         // Skip invalid previous layouts: that only hides some chunks during a rebalance.
         let previous_layouts: Vec<Layout> =

@@ -37,7 +37,7 @@ pub(crate) fn engine(
         descriptor,
         successors: Vec::new(),
     };
-    let transport = InProcess { members, chunks, repeats: RetryPolicy::default() };
+    let transport = InProcess { members, chunks, retry_policy: RetryPolicy::default() };
     Engine::over(Arc::new(transport), pinned, StateDir::in_memory())
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn engine(
 struct InProcess {
     members: Arc<Members>,
     chunks: Arc<Chunks>,
-    repeats: RetryPolicy,
+    retry_policy: RetryPolicy,
 }
 
 impl InProcess {
@@ -58,7 +58,7 @@ impl InProcess {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        self.repeats
+        self.retry_policy
             .call(|| {
                 let response = send(with_proof(session, message.clone()));
                 async move { response.await.map(Response::into_inner) }
@@ -75,7 +75,7 @@ impl InProcess {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        self.repeats
+        self.retry_policy
             .call_with_chunks(|| {
                 let response = send(with_proof(Some(session), message.clone()));
                 async move { response.await.map(Response::into_inner) }
@@ -86,7 +86,7 @@ impl InProcess {
 
 /// Removes the retry hint from a rate-limit error, so that the engine does not retry. The gateway adds its own hint for
 /// the caller.
-fn without_hint(error: Status) -> Status {
+fn strip_retry_hint(error: Status) -> Status {
     let too_many = known_reason(&error) == Some(Reason::TooManyAttempts);
     if error.code() == Code::ResourceExhausted && too_many {
         return status(error.code(), Reason::TooManyAttempts, error.message(), &[]);
@@ -105,7 +105,7 @@ macro_rules! call_handler {
             Box::pin(self.call(session, request, async |request| {
                 let response = self.members.$method(request).await;
                 if Retry::$retry == Retry::Login {
-                    response.map_err(without_hint)
+                    response.map_err(strip_retry_hint)
                 } else {
                     response
                 }

@@ -55,43 +55,43 @@ pub(crate) struct Members {
 /// The member to try first: the newest leader, or the member that responded after a failover.
 #[derive(Default)]
 struct PreferredMember {
-    at: AtomicUsize,
+    index: AtomicUsize,
     /// The address of the last preferred leader, and when it was preferred.
     leader: Mutex<Option<(String, Instant)>>,
 }
 
 impl PreferredMember {
-    fn at(&self) -> usize {
-        self.at.load(Ordering::Relaxed)
+    fn index(&self) -> usize {
+        self.index.load(Ordering::Relaxed)
     }
 
-    fn answered(&self, at: usize) {
-        self.at.store(at, Ordering::Relaxed);
+    fn prefer_index(&self, index: usize) {
+        self.index.store(index, Ordering::Relaxed);
     }
 
     /// Records a failover to the member at `index`, after `time_lost` spent on failed attempts.
-    fn failed_over(&self, at: usize, lost: Duration) {
-        self.answered(at);
-        if lost < QUICK_FAILURE {
-            self.forget();
+    fn failed_over(&self, index: usize, time_lost: Duration) {
+        self.prefer_index(index);
+        if time_lost < QUICK_FAILURE {
+            self.clear_leader();
         }
     }
 
     /// Records the leader. After a failover, waits `PREFER_AGAIN_AFTER` before trying the same leader first again: if
     /// only this gateway cannot reach it, every refresh would cause another timeout.
-    fn set_leader(&self, at: usize, address: &str, now: Instant) {
+    fn set_leader(&self, index: usize, address: &str, now: Instant) {
         let mut leader = self.leader.lock();
         let is_preferred = leader.as_ref().is_some_and(|(previous, since)| {
             previous == address && now.duration_since(*since) < PREFER_AGAIN_AFTER
         });
         if !is_preferred {
             *leader = Some((address.to_owned(), now));
-            self.answered(at);
+            self.prefer_index(index);
         }
     }
 
     /// Lets the next reported leader be preferred immediately.
-    fn forget(&self) {
+    fn clear_leader(&self) {
         *self.leader.lock() = None;
     }
 }
@@ -122,7 +122,7 @@ impl Members {
         match connect(members, self.restored.as_deref(), &self.tls, &self.moved) {
             Ok(connections) => {
                 *self.connections.write() = connections.into();
-                self.first.forget();
+                self.first.clear_leader();
             }
             Err(error) => tracing::error!(%error, "the descriptor contains an invalid address"),
         }
@@ -130,10 +130,10 @@ impl Members {
 
     /// Prefers the member at `address`, which is reported to be the leader.
     pub(crate) fn prefer(&self, address: &str) {
-        if let Some(at) =
+        if let Some(index) =
             self.connections().iter().position(|connection| connection.address == address)
         {
-            self.first.set_leader(at, address, Instant::now());
+            self.first.set_leader(index, address, Instant::now());
         }
     }
 
@@ -167,33 +167,33 @@ impl Members {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let mut last =
+        let mut last_error =
             status(Code::Unavailable, Reason::NoMember, "the cluster has no members", &[]);
         let connections = self.connections();
         let preferred = connections
             .iter()
             .position(|connection| preferred.is_some() && connection.id == preferred);
-        let first = preferred.unwrap_or_else(|| self.first.at());
+        let first = preferred.unwrap_or_else(|| self.first.index());
         let began = Instant::now();
         for attempt in 0..connections.len() {
-            let (at, lost) = ((first + attempt) % connections.len(), began.elapsed());
-            let response = catch_decode_panic(call(channel(&connections[at]).clone())).await;
+            let (index, time_lost) = ((first + attempt) % connections.len(), began.elapsed());
+            let response = catch_decode_panic(call(channel(&connections[index]).clone())).await;
             match response.map_err(|failure| relayed(&failure)) {
                 // Unreachable, leaderless or timed out: try the next member.
                 Err(error)
                     if matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) =>
                 {
-                    last = more_informative(last, error);
+                    last_error = more_informative(last_error, error);
                 }
                 // The proof is valid by the gateway's clock, so the member's clock is wrong. It will notice, or another
                 // member will become leader.
                 Err(error) if is_proof_expired(&error) => {
                     let text = "clock skew between this gateway and a metadata member; try again";
-                    last = status(Code::Unavailable, Reason::ClocksDiffer, text, &[]);
+                    last_error = status(Code::Unavailable, Reason::ClocksDiffer, text, &[]);
                 }
                 response => {
                     if attempt > 0 && preferred.is_none() {
-                        self.first.failed_over(at, lost);
+                        self.first.failed_over(index, time_lost);
                     }
                     if response.is_err() {
                         mark_rejected_downstream();
@@ -202,7 +202,7 @@ impl Members {
                 }
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     /// Builds the request to forward: the same message, with no headers except the session proof. `object` is recorded
@@ -234,8 +234,8 @@ fn connect(
     let connection = |(id, address): (Option<MemberId>, &str)| {
         let options =
             ChannelOptions { request_timeout: Some(CALL_TIMEOUT), ..ChannelOptions::standard() };
-        let (at, host) = (moved.present(address), host_of(address));
-        let connect = || connect_lazy(at, host, tls, &options);
+        let (current_address, host) = (moved.present(address), host_of(address));
+        let connect = || connect_lazy(current_address, host, tls, &options);
         Ok(MemberConnection {
             id,
             address: address.to_owned(),
@@ -282,7 +282,7 @@ pub(crate) fn peer(role: &str, id: [u8; 16]) -> ProcessId {
 }
 
 /// Formats an ID for the audit log, truncated to 32 bytes.
-fn id_text(bytes: &[u8]) -> String {
+fn format_audit_id(bytes: &[u8]) -> String {
     bytes.iter().take(32).map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -313,17 +313,17 @@ mod tests {
     fn unreachable_leader_is_not_retried_immediately() {
         let (first, began) = (PreferredMember::default(), Instant::now());
         first.set_leader(1, "metadata-2:7000", began);
-        assert_eq!(first.at(), 1);
+        assert_eq!(first.index(), 1);
         first.failed_over(2, CALL_TIMEOUT);
         first.set_leader(1, "metadata-2:7000", began + PREFER_AGAIN_AFTER / 2);
-        assert_eq!(first.at(), 2);
+        assert_eq!(first.index(), 2);
         first.set_leader(0, "metadata-1:7000", began + PREFER_AGAIN_AFTER / 2);
-        assert_eq!(first.at(), 0);
+        assert_eq!(first.index(), 0);
         first.failed_over(2, CALL_TIMEOUT);
         first.set_leader(0, "metadata-1:7000", began + PREFER_AGAIN_AFTER * 2);
-        assert_eq!(first.at(), 0);
+        assert_eq!(first.index(), 0);
         first.failed_over(2, Duration::ZERO);
         first.set_leader(0, "metadata-1:7000", began + PREFER_AGAIN_AFTER * 2);
-        assert_eq!(first.at(), 0, "a leader that was only starting is asked again");
+        assert_eq!(first.index(), 0, "a leader that was only starting is asked again");
     }
 }

@@ -104,7 +104,7 @@ const SERVICES: &[&str] = &[
 ];
 
 /// Periodic keep-alive calls from peers, which are audited as routine and not traced.
-const QUIET: [&str; 2] =
+const QUIET_METHODS: [&str; 2] =
     ["/coffer.v1.PeersService/CheckSessions", "/coffer.v1.PeersService/Heartbeat"];
 
 /// gRPC reflection for tools like grpcurl, covering the services and error details. Each builder makes one service.
@@ -126,8 +126,8 @@ fn folder_of(file: &Path) -> PathBuf {
 }
 
 /// Announces the gateway on the local networks until `shutdown`. Failures are not fatal.
-async fn keep_announcing(cluster: ClusterId, at: String, shutdown: Shutdown) {
-    let announcement = Announcement { cluster, at, server_name: None };
+async fn keep_announcing(cluster: ClusterId, address: String, shutdown: Shutdown) {
+    let announcement = Announcement { cluster, at: address, server_name: None };
     loop {
         let network = interfaces();
         let _announcing = announce(&announcement, &Reach::Everywhere).inspect_err(
@@ -169,19 +169,19 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
         Arc::clone(&authenticator),
     )?);
     let cluster = Arc::new(Cluster::new(cluster_id, descriptor, Arc::clone(&members), &tls));
-    let watch = Observer::start(ObserverOptions {
+    let observer = Observer::start(ObserverOptions {
         methods: coffer_proto::methods(),
         reasons: Reason::COUNTED,
         audit_log: config.audit_log.as_deref(),
         proxies: config.trusted_proxies,
         collect: Collect::Refusals,
-        quiet: &QUIET,
+        quiet: &QUIET_METHODS,
         ..ObserverOptions::new(ROLE)
     })?;
-    let metrics = watch.metrics();
+    let metrics = observer.metrics();
     let served = Traffic::shown_in(&metrics).map_err(ObserverError::Metrics)?;
     let stats = ServerStats::shown_in(&metrics).map_err(ObserverError::Metrics)?;
-    let delivered = audit::deliver(watch.outbox(), Arc::clone(&members), shutdown.token());
+    let delivered = audit::deliver(observer.outbox(), Arc::clone(&members), shutdown.token());
     shutdown.spawn("audit events", delivered);
     let health =
         Health::new().await.with_metrics(Arc::clone(&metrics)).with_services(SERVICES).await;
@@ -223,7 +223,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
     let account = AccountServiceServer::from_arc(Arc::clone(&files));
     let transfers = TransferServiceServer::from_arc(Arc::clone(&files));
     let pages = config.console.then(|| {
-        let watched = watch.layer(coffer_console::pages(Arc::clone(&files)));
+        let watched = observer.layer(coffer_console::pages(Arc::clone(&files)));
         Pages::new(watched.map_request(coffer_console::hide_link))
     });
     let files = FilesServiceServer::from_arc(files)
@@ -257,7 +257,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
         .with_stats(stats)
         .with_web(config.web_origins)
         .with_pages(pages)
-        .serve(listener, watch.layer(routes), shutdown.token())
+        .serve(listener, observer.layer(routes), shutdown.token())
         .await
         .map_err(Error::Serve)?;
     if let Err(error) = shutdown.drain(DRAIN_TIMEOUT).await {

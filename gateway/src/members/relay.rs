@@ -20,7 +20,7 @@ use futures_util::future::BoxFuture;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
-use super::{Members, id_text};
+use super::{Members, format_audit_id};
 
 pub(super) fn directory(channel: Channel) -> DirectoryServiceClient<Channel> {
     DirectoryServiceClient::new(channel)
@@ -72,9 +72,9 @@ macro_rules! send {
 #[rustfmt::skip]
 macro_rules! audit_object {
     (read, $request:expr) => { Some(format!("{} queries", $request.queries.len())) };
-    (list, $request:expr) => { Some(id_text(&$request.directory)) };
-    (list_versions, $request:expr) => { Some(id_text(&$request.inode)) };
-    (issue_write_ticket, $request:expr) => { Some(id_text(&$request.inode)) };
+    (list, $request:expr) => { Some(format_audit_id(&$request.directory)) };
+    (list_versions, $request:expr) => { Some(format_audit_id(&$request.inode)) };
+    (issue_write_ticket, $request:expr) => { Some(format_audit_id(&$request.inode)) };
     (change_descriptor, $request:expr) => { Some("descriptor".to_owned()) };
     (change_layout, $request:expr) => { Some("layout".to_owned()) };
     (give_order, $request:expr) => { Some("order".to_owned()) };

@@ -15,7 +15,7 @@ use coffer_service::observe::audit::{Note, note_of, note_outcomes};
 use tonic::{Code, Request, Response, Status};
 
 use super::relay::directory;
-use super::{Members, id_text};
+use super::{Members, format_audit_id};
 
 impl Members {
     pub(crate) async fn relay(
@@ -42,9 +42,9 @@ impl Members {
             note.routine();
         }
         let reply = match member.filter(|_| method == Method::Check) {
-            Some(only) => {
+            Some(member_id) => {
                 let connections = self.connections();
-                let connection = connections.iter().find(|connection| connection.id == Some(only));
+                let connection = connections.iter().find(|connection| connection.id == Some(member_id));
                 let reply = match connection {
                     Some(connection) => {
                         catch_decode_panic(call(connection.channel.clone())).await.ok()
@@ -68,10 +68,10 @@ fn object_of(method: Method, message: Bytes) -> Option<String> {
         Method::Read => decode_message(message)
             .map(|read: pb::ReadRequest| format!("{} queries", read.queries.len())),
         Method::List => {
-            decode_message(message).map(|list: pb::ListRequest| id_text(&list.directory))
+            decode_message(message).map(|list: pb::ListRequest| format_audit_id(&list.directory))
         }
         Method::ListVersions => {
-            decode_message(message).map(|list: pb::ListVersionsRequest| id_text(&list.inode))
+            decode_message(message).map(|list: pb::ListVersionsRequest| format_audit_id(&list.inode))
         }
         Method::Submit | Method::Check => return None,
     };
