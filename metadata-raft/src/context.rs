@@ -168,8 +168,8 @@ impl MemberContext {
         if let Some(proof) = metadata.get_bin(PROOF_HEADER) {
             forwarded.metadata_mut().insert_bin(PROOF_HEADER, proof.clone());
         }
-        let mark = "1".parse().expect("a digit is a header value");
-        forwarded.metadata_mut().insert(FORWARDED_HEADER, mark);
+        let header_value = "1".parse().expect("a digit is a header value");
+        forwarded.metadata_mut().insert(FORWARDED_HEADER, header_value);
         match catch_decode_panic(call(channel, forwarded)).await {
             Ok(answer) => {
                 note.decided_elsewhere();

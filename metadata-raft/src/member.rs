@@ -104,7 +104,7 @@ pub(crate) async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<
     }
     let token = token.map(|file| JoinToken::read(file)).transpose()?;
     let tls = LiveTls::load(config.tls.clone(), ClientAuth::Required)?;
-    let asking = JoinParams {
+    let params = JoinParams {
         cluster: records.cluster,
         tls: &tls,
         newcomer: Newcomer::Member { id: member_id(&identity), replaces },
@@ -118,7 +118,7 @@ pub(crate) async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<
             .chain(config.restored_member.clone())
             .collect(),
     };
-    let joining = coffer_join::join(asking, records.first, shutdown);
+    let joining = coffer_join::join(params, records.first, shutdown);
     let joined = alive_while(config.health_listen, joining)
         .await
         .map_err(|source| listen_failed(config.health_listen.unwrap_or(config.listen), source))?;
@@ -404,8 +404,8 @@ fn is_simulated() -> bool {
 /// Waits for the last reference to the store, then closes it.
 async fn close(mut store: Arc<Store>) {
     let deadline = Instant::now() + CLOSE_TIMEOUT;
-    let working = Arc::clone(&store);
-    let cancelled = tokio::task::spawn_blocking(move || working.cancel_background_work());
+    let shared_store = Arc::clone(&store);
+    let cancelled = tokio::task::spawn_blocking(move || shared_store.cancel_background_work());
     let _ = tokio::time::timeout(CLOSE_TIMEOUT, cancelled).await;
     while Instant::now() < deadline {
         match Arc::try_unwrap(store) {

@@ -132,16 +132,16 @@ impl Detection {
     /// Writes a scope to disk if it has changed. Blocks.
     pub(crate) fn save(&self, scope: Scope) -> io::Result<()> {
         let mut saved = self.saved.lock();
-        let wanted = self.detector().sequence(scope);
-        if saved[scope as usize] == wanted {
+        let current_sequence = self.detector().sequence(scope);
+        if saved[scope as usize] == current_sequence {
             return Ok(());
         }
         create_private_dir(&self.folder)?;
         let path = self.folder.join(file_name(scope));
-        let unfinished = path.with_extension("unfinished");
+        let temporary_path = path.with_extension("unfinished");
         let mut options = OpenOptions::new();
         let mut file =
-            options.create(true).write(true).truncate(true).mode(PRIVATE_FILE).open(&unfinished)?;
+            options.create(true).write(true).truncate(true).mode(PRIVATE_FILE).open(&temporary_path)?;
         // A record that changes meanwhile moves to the end, so this continues until a page reaches the latest change.
         let (mut position, mut lines) = (0, Vec::new());
         loop {
@@ -154,7 +154,7 @@ impl Detection {
             }
         }
         file.sync_all()?;
-        fs::rename(&unfinished, &path)?;
+        fs::rename(&temporary_path, &path)?;
         sync_directory(&self.folder)?;
         saved[scope as usize] = position;
         Ok(())

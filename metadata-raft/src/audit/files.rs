@@ -31,7 +31,7 @@ pub(crate) struct SeriesWriter {
     series: Series,
     instance: String,
     keep: Duration,
-    current: Option<Current>,
+    current: Option<OpenFile>,
     chain: SealChain,
     /// Whether lines were added since the last seal. Other members' seals do not count, or members would seal each
     /// other's seals for ever.
@@ -39,7 +39,7 @@ pub(crate) struct SeriesWriter {
     is_failing: bool,
 }
 
-struct Current {
+struct OpenFile {
     file: io::BufWriter<File>,
     bytes: u64,
 }
@@ -72,12 +72,12 @@ pub(crate) struct Seal {
 
 impl SeriesWriter {
     /// Opens the series, truncating any partial line left by a crash.
-    pub(crate) fn open(folder: &Path, series: Series, instance: &str, keep: Duration) -> Self {
+    pub(crate) fn open(folder: &Path, series: Series, instance: &str, retention: Duration) -> Self {
         let mut files = Self {
             folder: folder.to_owned(),
             series,
             instance: instance.to_owned(),
-            keep,
+            keep: retention,
             current: None,
             chain: SealChain::after(Hash::from_bytes([0; 32])),
             needs_seal: true,
@@ -101,7 +101,7 @@ impl SeriesWriter {
             let bytes = self.replay(&last.path)?;
             let file = OpenOptions::new().append(true).open(&last.path)?;
             file.set_len(bytes)?;
-            self.current = Some(Current { file: io::BufWriter::new(file), bytes });
+            self.current = Some(OpenFile { file: io::BufWriter::new(file), bytes });
         }
         Ok(())
     }
@@ -115,14 +115,14 @@ impl SeriesWriter {
             let read = lines.read_until(b'\n', &mut line)?;
             let Some(complete_line) = line.strip_suffix(b"\n") else { return Ok(bytes) };
             bytes += u64::try_from(read).unwrap_or(0);
-            match self.own_seal(complete_line) {
+            match self.parse_own_seal(complete_line) {
                 Some(hash) => self.chain = SealChain::after(hash),
                 None => self.chain.add(complete_line),
             }
         }
     }
 
-    fn own_seal(&self, line: &[u8]) -> Option<Hash> {
+    fn parse_own_seal(&self, line: &[u8]) -> Option<Hash> {
         // Few lines are seals, and a substring search is cheaper than parsing.
         let text = std::str::from_utf8(line).ok().filter(|text| text.contains("\"seal\""))?;
         let seal: Seal = serde_json::from_str(text).ok()?;
@@ -181,7 +181,7 @@ impl SeriesWriter {
         let first_ms = now_ms.max(last + 1);
         let path = self.folder.join(format!("{}-{first_ms:013}.{PLAIN}", name_of(self.series)));
         let file = OpenOptions::new().create_new(true).append(true).mode(0o600).open(path)?;
-        self.current = Some(Current { file: io::BufWriter::new(file), bytes: 0 });
+        self.current = Some(OpenFile { file: io::BufWriter::new(file), bytes: 0 });
         self.write_seal(time_ms).map(drop)
     }
 

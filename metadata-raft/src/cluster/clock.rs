@@ -81,8 +81,8 @@ impl Clock {
                 readings = others(&group, &channels) => readings,
             };
             let members = group.descriptor().members.len();
-            let own = group.clock.uncorrected_unix_ms();
-            let pause = match correction(own, &readings, members) {
+            let own_ms = group.clock.uncorrected_unix_ms();
+            let pause = match correction(own_ms, &readings, members) {
                 Some(correction) => {
                     group.clock.correct(correction);
                     COMPARE_INTERVAL
@@ -91,7 +91,7 @@ impl Clock {
             };
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = sleep_unless_stepped(|| group.clock.uncorrected_unix_ms(), own, pause) => {}
+                () = sleep_unless_stepped(|| group.clock.uncorrected_unix_ms(), own_ms, pause) => {}
             }
         }
     }
@@ -112,12 +112,12 @@ impl Clock {
 
 /// Sleeps for `pause`, but returns early if the clock is stepped, which invalidates the correction. `own_ms` is the
 /// clock's current reading.
-async fn sleep_unless_stepped(clock: impl Fn() -> u64, own: u64, pause: Duration) {
+async fn sleep_unless_stepped(clock: impl Fn() -> u64, own_ms: u64, pause: Duration) {
     let start = Instant::now();
     while let Some(left) = pause.checked_sub(start.elapsed()).filter(|left| !left.is_zero()) {
         sleep(left.min(STEP_CHECK_INTERVAL)).await;
         let elapsed_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
-        if clock().abs_diff(own.saturating_add(elapsed_ms)) >= CORRECTION_THRESHOLD_MS {
+        if clock().abs_diff(own_ms.saturating_add(elapsed_ms)) >= CORRECTION_THRESHOLD_MS {
             return;
         }
     }
@@ -137,17 +137,17 @@ async fn others(group: &Group, channels: &MemberChannels) -> Vec<u64> {
 
 /// The offset from this member's clock to the median, or zero if it is small. `None` if the other members that replied
 /// are not a majority on their own.
-fn correction(own: u64, others: &[u64], members: usize) -> Option<i64> {
+fn correction(own_ms: u64, others: &[u64], members: usize) -> Option<i64> {
     if others.len() <= members / 2 {
         return None;
     }
-    let mut all = [others, &[own]].concat();
+    let mut all = [others, &[own_ms]].concat();
     all.sort_unstable();
     let median = all[(all.len() - 1) / 2];
-    if own.abs_diff(median) < CORRECTION_THRESHOLD_MS {
+    if own_ms.abs_diff(median) < CORRECTION_THRESHOLD_MS {
         return Some(0);
     }
-    i64::try_from(i128::from(median) - i128::from(own)).ok()
+    i64::try_from(i128::from(median) - i128::from(own_ms)).ok()
 }
 
 /// The clock of this machine, in milliseconds since the Unix epoch.
@@ -226,9 +226,9 @@ mod tests {
         let elapsed_ms = || u64::try_from(start.elapsed().as_millis()).unwrap_or(0);
         sleep_unless_stepped(|| NOW + elapsed_ms(), NOW, COMPARE_INTERVAL).await;
         assert_eq!(start.elapsed().as_secs(), 10);
-        let own = NOW + elapsed_ms();
+        let own_ms = NOW + elapsed_ms();
         let set = || NOW + elapsed_ms() - if elapsed_ms() < 14_000 { 0 } else { HOUR };
-        sleep_unless_stepped(set, own, COMPARE_INTERVAL).await;
+        sleep_unless_stepped(set, own_ms, COMPARE_INTERVAL).await;
         assert_eq!(start.elapsed().as_secs(), 14);
     }
 
@@ -248,8 +248,8 @@ mod tests {
             ("two liars of five", NOW, &[0, 1, NOW + 2, NOW + 3], 5, Some(0)),
             ("nearly wrong", NOW, &[NOW + 59_999, NOW + 60_000], 3, Some(0)),
         ];
-        for (what, own, others, members, expected) in rows {
-            assert_eq!(correction(own, others, members), expected, "{what}");
+        for (what, own_ms, others, members, expected) in rows {
+            assert_eq!(correction(own_ms, others, members), expected, "{what}");
         }
     }
 }

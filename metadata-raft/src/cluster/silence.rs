@@ -30,17 +30,17 @@ impl RaftMute {
     /// Evaluates a round of the leader's probe responses. Returns whether the leader has been muted for `duration`.
     pub(crate) fn record_probes(
         &self,
-        answers: &[Option<pb::GreetResponse>],
-        length: Duration,
+        responses: &[Option<pb::GreetResponse>],
+        duration: Duration,
     ) -> bool {
-        let unreached = answers.iter().flatten().filter(|answer| answer.unreached).count();
+        let unreached = responses.iter().flatten().filter(|answer| answer.unreached).count();
         let mut state = self.0.lock();
         // Only a majority can elect another leader.
-        state.rounds = if unreached * 2 > answers.len() + 1 { state.rounds + 1 } else { 0 };
+        state.rounds = if unreached * 2 > responses.len() + 1 { state.rounds + 1 } else { 0 };
         if state.rounds < ROUNDS_MIN {
             return false;
         }
-        *state = State { rounds: 0, until: Some(Instant::now() + length) };
+        *state = State { rounds: 0, until: Some(Instant::now() + duration) };
         true
     }
 
@@ -58,7 +58,7 @@ mod tests {
     async fn leader_mutes_only_if_majority_cannot_reach_it() {
         let response = |unreached| Some(pb::GreetResponse { unreached, ..Default::default() });
         let second = Duration::from_secs(1);
-        for (answers, is_muted) in [
+        for (responses, is_muted) in [
             (vec![response(true), response(true)], true),
             (vec![response(true), response(false)], false),
             (vec![response(true), None], false),
@@ -67,8 +67,8 @@ mod tests {
             (vec![response(true), response(true), response(false), None], false),
         ] {
             let mute = RaftMute::default();
-            assert!(!mute.record_probes(&answers, second), "one round is not enough");
-            assert_eq!(mute.record_probes(&answers, second), is_muted, "{answers:?}");
+            assert!(!mute.record_probes(&responses, second), "one round is not enough");
+            assert_eq!(mute.record_probes(&responses, second), is_muted, "{responses:?}");
             assert_eq!(mute.is_muted(), is_muted);
             tokio::time::sleep(second).await;
             assert!(!mute.is_muted());

@@ -35,16 +35,16 @@ pub(super) fn show(metrics: &Metrics, detection: &Arc<Detection>) -> Result<(), 
     });
     let help = "Findings with an event in the last ten minutes, excluding expected ones";
     metrics.gauges("coffer_findings_active", help, LABELS, active)?;
-    let time = collector(|it| assessed(it, |last| Sample::single(number(last.time_ms / 1000))));
+    let time = collector(|it| assessment_samples(it, |last| Sample::single(number(last.time_ms / 1000))));
     metrics.gauges("coffer_assess_timestamp_seconds", "Time of the last assessment", &[], time)?;
     let help = "False alarms per 100 users and week in the last assessment, on generated traffic";
-    let rate = collector(|it| assessed(it, |last| Sample::single(last.false_alarm_rate.value)));
+    let rate = collector(|it| assessment_samples(it, |last| Sample::single(last.false_alarm_rate.value)));
     metrics.gauges("coffer_assess_false_alarms", help, &[], rate)?;
     let help = "Lower end of the 95% confidence interval of coffer_assess_false_alarms";
-    let low = collector(|it| assessed(it, |last| Sample::single(last.false_alarm_rate.low)));
+    let low = collector(|it| assessment_samples(it, |last| Sample::single(last.false_alarm_rate.low)));
     metrics.gauges("coffer_assess_false_alarms_low", help, &[], low)?;
     let found = collector(|detection| {
-        assessed(detection, |last| {
+        assessment_samples(detection, |last| {
             let rules = last.rules.iter();
             rules
                 .map(|it| Sample { labels: vec![it.name.clone()], value: it.recall.value })
@@ -65,6 +65,6 @@ fn by_rule(count: impl Fn(Rule, Severity) -> u64) -> Vec<Sample> {
 }
 
 /// Samples from the last assessment, or none before the first.
-fn assessed(detection: &Detection, read: fn(&Assessment) -> Vec<Sample>) -> Vec<Sample> {
+fn assessment_samples(detection: &Detection, read: fn(&Assessment) -> Vec<Sample>) -> Vec<Sample> {
     detection.detector().alerts.assessment().map_or_else(Vec::new, read)
 }

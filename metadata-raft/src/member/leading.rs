@@ -34,7 +34,7 @@ impl LeadershipWatcher {
     pub(super) async fn watch(self, stop: CancellationToken) {
         let raft = &self.context.leadership.raft;
         let (mut metrics, mut role) = (raft.metrics(), raft.server_metrics());
-        let (mut formed, mut ready, mut last) = (false, false, None);
+        let (mut formed, mut ready, mut last_leader) = (false, false, None);
         loop {
             // openraft updates the server metrics before the full metrics, which may therefore lag.
             let announced = role.borrow_and_update().current_leader;
@@ -46,9 +46,9 @@ impl LeadershipWatcher {
                 let term = self.context.leadership.raft.metrics().borrow().current_term;
                 self.presence.lead(Moment { term, now: Instant::now() });
             }
-            if let Some(leader) = leader.filter(|leader| last != Some(*leader)) {
+            if let Some(leader) = leader.filter(|leader| last_leader != Some(*leader)) {
                 self.changes.inc();
-                last = Some(leader);
+                last_leader = Some(leader);
             }
             if !formed {
                 formed = self.has_genesis().await;

@@ -50,8 +50,8 @@ impl Opened {
             identity.bind(&cluster)?;
         }
         let tls = LiveTls::load(config.tls.clone(), ClientAuth::Required)?;
-        let own = process_of_certificate(&read_certificates(&config.tls.certificate)?);
-        if own.as_ref() != Some(identity.process_id()) {
+        let certificate_id = process_of_certificate(&read_certificates(&config.tls.certificate)?);
+        if certificate_id.as_ref() != Some(identity.process_id()) {
             let path = config.tls.certificate.clone();
             return Err(MemberError::Certificate { path, expected: identity.process_id().clone() });
         }

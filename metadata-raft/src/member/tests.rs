@@ -672,14 +672,14 @@ async fn member_service_requires_listed_member() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn channels_verify_member_identity() {
     let group = TestGroup::prepared(2).await;
-    let (address, own) = (group.configs[1].listen, group.descriptor.members[1].id);
+    let (address, member_id) = (group.configs[1].listen, group.descriptor.members[1].id);
     let opened = Opened::open(&group.configs[0]).unwrap();
     let channels = MemberChannels::new(&opened.group, &opened.tls, &Moved::default()).unwrap();
     let stranger = ProcessId::new("metadata", [1; 16]).unwrap();
     let node = ProcessId::new("storage", *node_id(0).as_bytes()).unwrap();
-    let right =
+    let expected_process =
         process_of_certificate(&read_certificates(&group.configs[1].tls.certificate).unwrap());
-    for (peer, is_accepted) in [(stranger, false), (node, false), (right.unwrap(), true)] {
+    for (peer, is_accepted) in [(stranger, false), (node, false), (expected_process.unwrap(), true)] {
         let files = group.dir.path().join("answering");
         let files = group.authority.issue_into(&files, &[], &peer).unwrap();
         let server = GrpcServer::new(
@@ -690,7 +690,7 @@ async fn channels_verify_member_identity() {
         assert_eq!(listener.local_addr().unwrap(), address);
         let routes = tonic::service::Routes::new(Health::new().await.service());
         let serving = tokio::spawn(server.serve(listener, routes, stop.clone()));
-        let call = channels.raft(own).unwrap().read_clock(internal_pb::ReadClockRequest {}).await;
+        let call = channels.raft(member_id).unwrap().read_clock(internal_pb::ReadClockRequest {}).await;
         // Only a server with the expected identity receives the call, and answers `Unimplemented`.
         let expected = if is_accepted { Code::Unimplemented } else { Code::Unavailable };
         assert_eq!(call.unwrap_err().code(), expected, "{peer}");
@@ -753,8 +753,8 @@ async fn startup_rejects_locked_or_foreign_volume() {
 
     // A world-readable login secret.
     use std::os::unix::fs::PermissionsExt;
-    let open = std::fs::Permissions::from_mode(0o644);
-    std::fs::set_permissions(&group.configs[0].opaque_setup, open).unwrap();
+    let world_readable = std::fs::Permissions::from_mode(0o644);
+    std::fs::set_permissions(&group.configs[0].opaque_setup, world_readable).unwrap();
     let error = startup_error(group.configs[0].clone()).await;
     assert!(matches!(error, MemberError::Setup(SetupError::Exposed { .. })), "{error}");
 }
@@ -772,7 +772,7 @@ async fn startup_error(config: Config) -> MemberError {
 /// Proves S22 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_failure_stops_member_and_restart_recovers() {
-    for fault in [WriteFault::NotDone, WriteFault::DoneButReported] {
+    for fault in [WriteFault::FailsBeforeWrite, WriteFault::FailsAfterWrite] {
         let mut group = TestGroup::running(1).await;
         let channel = group.channel(0);
         let alice = User::registered(&group, 0, "alice").await;
@@ -820,15 +820,15 @@ async fn concurrent_submissions_are_batched() {
         let mut client = directory(&channel);
         calls.spawn(async move { client.submit(request).await.unwrap().into_inner() });
     }
-    let (mut good, mut revisions) = (0, BTreeSet::new());
+    let (mut succeeded, mut revisions) = (0, BTreeSet::new());
     while let Some(answer) = calls.join_next().await {
         let answer = answer.unwrap();
         let outcomes: coffer_model::bundle::Outcomes =
             decode("outcomes", &answer.outcomes).unwrap();
-        good += usize::from(outcomes[0].is_ok());
+        succeeded += usize::from(outcomes[0].is_ok());
         assert!(revisions.insert(answer.revision));
     }
-    assert_eq!(good, 180);
+    assert_eq!(succeeded, 180);
     let entries = raft.metrics().borrow().last_log_index.unwrap() - before;
     assert!(entries < 150, "200 submissions took {entries} entries");
     group.stop_all().await;

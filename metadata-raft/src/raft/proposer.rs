@@ -61,7 +61,7 @@ struct QueuedCommand {
 pub(crate) struct Proposer {
     queue: mpsc::Sender<QueuedCommand>,
     bytes: Arc<Semaphore>,
-    nudged: Arc<Mutex<Option<Instant>>>,
+    last_tick_request: Arc<Mutex<Option<Instant>>>,
     closed: Arc<AtomicBool>,
     aborted: CancellationToken,
 }
@@ -89,7 +89,7 @@ impl Proposer {
         });
         let bytes = Arc::new(Semaphore::new(QUEUE_BYTES_MAX));
         let aborted = CancellationToken::new();
-        Self { queue, bytes, nudged: Arc::default(), closed: Arc::default(), aborted }
+        Self { queue, bytes, last_tick_request: Arc::default(), closed: Arc::default(), aborted }
     }
 
     /// Returns a callback for the queue's length and capacity that does not keep the batcher alive.
@@ -132,7 +132,7 @@ impl Proposer {
     /// Requests a tick without waiting, at most once per `IDLE_TICK_INTERVAL`. Reads call this so that sessions expire even
     /// without writes.
     pub(crate) fn nudge_tick(&self) {
-        let mut nudged = self.nudged.lock();
+        let mut nudged = self.last_tick_request.lock();
         if nudged.is_none_or(|last| last.elapsed() >= IDLE_TICK_INTERVAL) {
             *nudged = Some(Instant::now());
             // If the queue is full, the queued commands advance log time anyway.

@@ -184,12 +184,12 @@ impl AdminService for Admin {
             invalid(Reason::SignatureInvalid, "a key must be 32 bytes and a signature 64 bytes")
         })?;
         let number = decoded.number;
-        let (cluster, bytes, by) = (self.context.cluster(), order.clone(), signatures.clone());
+        let (cluster, bytes, signers) = (self.context.cluster(), order.clone(), signatures.clone());
         let what = decoded.what.clone();
         let checked = self.validate(move |view| {
             let text = order_text(view, &what)?;
             note.add(|subject| subject.object = Some(text));
-            if !current(view)?.approves(Domain::Order, &cluster, &bytes, &by) {
+            if !current(view)?.approves(Domain::Order, &cluster, &bytes, &signers) {
                 let text = "the order is not signed by enough administrators of the cluster";
                 return Err(status(Code::PermissionDenied, Reason::NotAnAdministrator, text, &[]));
             }
@@ -427,12 +427,12 @@ fn check_holders_remain(
     next: &Descriptor,
 ) -> Result<(), Status> {
     let layouts = layouts(view)?;
-    let gone = layouts
+    let removed_holder = layouts
         .layouts
         .iter()
         .flat_map(Layout::all_holders)
         .find(|node| previous.node_key(*node).is_some() && next.node_key(*node).is_none());
-    match gone {
+    match removed_holder {
         None => Ok(()),
         Some(node) => {
             let text = format!(

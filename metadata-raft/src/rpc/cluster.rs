@@ -65,8 +65,8 @@ impl ClusterService for Cluster {
             Ok(confirmed) => confirmed.into_view().0,
             Err(_) => self.reads.local(),
         };
-        let (known, group) = (request.get_ref().known_number, Arc::clone(&self.context.group));
-        reading(move || descriptors(&view, &group.records, known).map_err(store_failed))
+        let (known_number, group) = (request.get_ref().known_number, Arc::clone(&self.context.group));
+        reading(move || descriptors(&view, &group.records, known_number).map_err(store_failed))
             .await
             .map(Response::new)
     }
@@ -200,19 +200,19 @@ impl Cluster {
 /// Builds the `GetDescriptor` response. Before the genesis entry, uses the configured files.
 pub(crate) fn descriptors(
     view: &View,
-    own: &Records,
-    known: u64,
+    records: &Records,
+    known_number: u64,
 ) -> Result<pb::GetDescriptorResponse, TableError> {
     let descriptor =
-        query::genesis(view)?.map_or_else(|| own.signed_descriptor.clone(), |(first, _)| first);
+        query::genesis(view)?.map_or_else(|| records.signed_descriptor.clone(), |(first, _)| first);
     let layouts = query::layouts(view)?
-        .map_or_else(|| vec![own.signed_layout.clone()], |layouts| layouts.signed);
+        .map_or_else(|| vec![records.signed_layout.clone()], |layouts| layouts.signed);
     let mut layouts = layouts.into_iter().map(Into::into);
     Ok(pb::GetDescriptorResponse {
         descriptor: descriptor.into(),
         layout: layouts.next().unwrap_or_default(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        successors: query::successors(view, known)?.into_iter().map(Into::into).collect(),
+        successors: query::successors(view, known_number)?.into_iter().map(Into::into).collect(),
         former_layouts: layouts.collect(),
     })
 }

@@ -334,8 +334,8 @@ impl Join {
         let context = &self.cosigner.context;
         let valid = self.cosigner.validate(replacement, view).await?;
         self.cosigner.check_downtime(&valid)?;
-        let own = self.cosigner.sign(replacement);
-        let mut signatures = vec![replacement.token, (context.group.identity.public_key(), own)];
+        let own_signature = self.cosigner.sign(replacement);
+        let mut signatures = vec![replacement.token, (context.group.identity.public_key(), own_signature)];
         let mut requests = JoinSet::new();
         for member in &valid.previous.members {
             let is_lost = ServerId::lost(&valid.replaced) == ServerId::Member(member.id);
@@ -368,13 +368,13 @@ impl Join {
                 Ok(Ok((key, signature))) => {
                     let signature = <[u8; 64]>::try_from(&signature[..]).map(Signature::from_bytes);
                     let Ok(signature) = signature else { continue };
-                    let good = key.verify(
+                    let verified = key.verify(
                         Domain::Replacement,
                         &cluster,
                         &replacement.descriptor,
                         &signature,
                     );
-                    if good.is_ok() {
+                    if verified.is_ok() {
                         signatures.push((key, signature));
                     }
                 }
@@ -550,7 +550,7 @@ fn no_such_server(text: &str) -> Status {
 
 fn seen_too_recently(downtime: Duration, wanted_ms: u64) -> Status {
     let required = Duration::from_millis(wanted_ms);
-    let left = required.saturating_sub(downtime);
+    let remaining = required.saturating_sub(downtime);
     let text = format!(
         "the old volume was last seen {} s ago; it can be replaced once it has been unreachable for {} s",
         downtime.as_secs(),
@@ -558,9 +558,9 @@ fn seen_too_recently(downtime: Duration, wanted_ms: u64) -> Status {
     );
     let facts = [
         ("silent_ms", downtime.as_millis().to_string()),
-        ("left_ms", left.as_millis().to_string()),
+        ("left_ms", remaining.as_millis().to_string()),
     ];
-    let retry = left.min(RETRY_MAX);
+    let retry = remaining.min(RETRY_MAX);
     status_with_retry(Code::FailedPrecondition, Reason::NotSilent, &text, &facts, retry)
 }
 

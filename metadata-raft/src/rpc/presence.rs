@@ -208,10 +208,10 @@ impl Presence {
         let mut state = self.state(at);
         let known = state.peers.get(&session);
         // A restarted peer has a new certificate.
-        let same = known.filter(|known| known.info.certificate == info.certificate);
+        let same_instance = known.filter(|known| known.info.certificate == info.certificate);
         if known.is_none() {
-            let own = state.peers.values().filter(|peer| peer.user == user).count();
-            if state.peers.len() >= PEERS_MAX || own >= PEERS_PER_USER {
+            let user_peers = state.peers.values().filter(|peer| peer.user == user).count();
+            if state.peers.len() >= PEERS_MAX || user_peers >= PEERS_PER_USER {
                 return Err(TooManyPeers);
             }
         }
@@ -219,9 +219,9 @@ impl Presence {
             // Ignore free space, which changes constantly.
             PeerInfo { free_bytes: known.info.free_bytes, ..info.clone() } != known.info
         });
-        let since_ms = same.map_or(now_ms, |same| same.since_ms);
-        let knows_files = files.is_some() || same.is_some_and(|same| same.knows_files);
-        if files.is_some() || same.is_none() {
+        let since_ms = same_instance.map_or(now_ms, |same_instance| same_instance.since_ms);
+        let knows_files = files.is_some() || same_instance.is_some_and(|same_instance| same_instance.knows_files);
+        if files.is_some() || same_instance.is_none() {
             state.forget_files(&session);
             state.add_files(session, files.unwrap_or_default());
         }
@@ -269,9 +269,9 @@ impl Presence {
             Some(session).filter(|it| *it != caller).and_then(|it| state.peers.get(it)).cloned()
         };
         let fetching = state.fetching.get(&file).map_or(&[][..], Vec::as_slice);
-        let own = fetching.iter().position(|(session, _)| session == caller);
+        let caller_index = fetching.iter().position(|(session, _)| session == caller);
         // A caller without a peer gets the newest block.
-        let index = own.unwrap_or(fetching.len().saturating_sub(1));
+        let index = caller_index.unwrap_or(fetching.len().saturating_sub(1));
         let block =
             fetching.chunks(BLOCK_PEERS).nth(index / BLOCK_PEERS).unwrap_or_default().iter();
         let block = block.filter(|(_, since)| is_recent(*since, at.now));
@@ -336,9 +336,9 @@ impl State {
     fn forget_files(&mut self, session: &CertificateHash) {
         let least = (InodeId::from_bytes([0; 16]), 0);
         let greatest = (InodeId::from_bytes([0xff; 16]), u64::MAX);
-        let own = self.files.range((*session, least)..=(*session, greatest));
-        let own: Vec<FileVersion> = own.map(|(_, file)| *file).collect();
-        for file in own {
+        let peer_files = self.files.range((*session, least)..=(*session, greatest));
+        let peer_files: Vec<FileVersion> = peer_files.map(|(_, file)| *file).collect();
+        for file in peer_files {
             self.files.remove(&(*session, file));
             self.whole.remove(&(file, *session));
         }
@@ -377,8 +377,8 @@ impl State {
             finished.iter().for_each(|file| self.forget_fetching(file, session));
         }
         let all = self.fetching.entry(file).or_default();
-        let own = all.iter().position(|(known, _)| known == session);
-        match own.or_else(|| all.iter().position(|(_, since)| !is_recent(*since, now))) {
+        let existing_index = all.iter().position(|(known, _)| known == session);
+        match existing_index.or_else(|| all.iter().position(|(_, since)| !is_recent(*since, now))) {
             Some(index) => all[index] = (*session, now),
             None => all.push((*session, now)),
         }

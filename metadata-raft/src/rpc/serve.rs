@@ -246,12 +246,12 @@ impl MemberService for Internal {
         let message = request.into_inner();
         let confirmed =
             self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
-        let (mark, known) = (message.mark.clone(), message.descriptor_number);
+        let (mark, known_descriptor) = (message.mark.clone(), message.descriptor_number);
         // Compare against a confirmed view, because a stale one could lack the marked entry.
         let (logged, other_log) = reading(move || {
             let view = &confirmed.view;
             // Ignore the log mark of a node that has not learnt of the latest recovery: it will discard the mark.
-            let is_of_timeline = known >= recovery::timeline(view).map_err(store_failed)?;
+            let is_of_timeline = known_descriptor >= recovery::timeline(view).map_err(store_failed)?;
             let other_log = match &mark.filter(|_| is_of_timeline) {
                 Some(mark) => compare(view, mark).map_err(tree_failed)? != Comparison::Same,
                 None => false,
@@ -307,7 +307,7 @@ impl MemberService for Internal {
         }
         let (view, nodes) = (self.reads.local(), Arc::clone(&self.nodes));
 
-        let answer = reading(move || report_response(&view, &nodes, known)).await?;
+        let answer = reading(move || report_response(&view, &nodes, known_descriptor)).await?;
         Ok(Response::new(pb::ReportNodeResponse { other_log, ..answer }))
     }
 

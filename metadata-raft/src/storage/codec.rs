@@ -379,14 +379,14 @@ mod tests {
 
     #[test]
     fn malformed_input_is_rejected() {
-        let good = encode_entry(&entries()[1]);
-        let mut unknown_version = good.clone();
+        let valid = encode_entry(&entries()[1]);
+        let mut unknown_version = valid.clone();
         unknown_version[0] = 2;
-        let mut unknown_kind = good.clone();
+        let mut unknown_kind = valid.clone();
         unknown_kind[ENTRY_HEAD_BYTES - 1] = 9;
         let mut blank = encode_entry(&entries()[0]);
         blank.push(0);
-        for bytes in [vec![], good[..20].to_vec(), unknown_version, unknown_kind, blank] {
+        for bytes in [vec![], valid[..20].to_vec(), unknown_version, unknown_kind, blank] {
             decode_entry(bytes).unwrap_err();
         }
         decode_append(&[1, 2, 3]).unwrap_err();

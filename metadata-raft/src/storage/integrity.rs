@@ -106,12 +106,12 @@ impl Integrity {
     /// Records a comparison with at least one member, unless a snapshot was installed meanwhile. Blocks.
     pub(crate) fn note_comparison(
         &self,
-        began: u64,
+        installs_at_start: u64,
         differs_from: BTreeSet<MemberId>,
         now_ms: u64,
     ) -> io::Result<()> {
         let installs = self.installs.lock();
-        if *installs != began {
+        if *installs != installs_at_start {
             return Ok(());
         }
         if differs_from.is_empty() {

@@ -247,10 +247,10 @@ fn apply_entry(
     Ok(Replies(replies))
 }
 
-/// Injects `Flaw::ForgetsRepeats`: deletes all idempotency records.
+/// Injects `Flaw::SkipsDeduplication`: deletes all idempotency records.
 #[cfg(test)]
 fn forget_repeats(tables: &mut Overlay<&Store>) {
-    if has_flaw(Flaw::ForgetsRepeats) {
+    if has_flaw(Flaw::SkipsDeduplication) {
         let rows = tables.scan(Table::Repeats, &[], &[u8::MAX; 33], usize::MAX);
         for (key, _) in rows.expect("the store can be read") {
             tables.delete(Table::Repeats, &key);

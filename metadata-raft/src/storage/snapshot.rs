@@ -106,11 +106,11 @@ impl Header {
     }
 
     /// Decodes the first message of a stream and checks its cluster ID.
-    pub(crate) fn decode(message: &[u8], own: &ClusterId) -> Result<Self, SnapshotError> {
+    pub(crate) fn decode(message: &[u8], expected_cluster: &ClusterId) -> Result<Self, SnapshotError> {
         let Part::Header { cluster, vote, last, membership } = decode_part(message)? else {
             return Err(SnapshotError::Damaged("missing header"));
         };
-        if cluster != *own {
+        if cluster != *expected_cluster {
             return Err(SnapshotError::Foreign(cluster));
         }
         Ok(Self { cluster, vote: vote.into(), last: last.into(), membership: membership.into() })

@@ -204,9 +204,9 @@ pub(crate) struct LogExtent {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum WriteFault {
     /// Nothing was written.
-    NotDone,
+    FailsBeforeWrite,
     /// The write succeeded but was reported as failed.
-    DoneButReported,
+    FailsAfterWrite,
 }
 
 impl Store {
@@ -638,8 +638,8 @@ impl Store {
     fn guarded(&self, write: impl FnOnce() -> Result<(), Failure>) -> Result<(), StoreError> {
         #[cfg(test)]
         let written = match *self.fault.lock() {
-            Some(WriteFault::NotDone) => Err(Failure::of_disk("no space left on the device")),
-            Some(WriteFault::DoneButReported) => {
+            Some(WriteFault::FailsBeforeWrite) => Err(Failure::of_disk("no space left on the device")),
+            Some(WriteFault::FailsAfterWrite) => {
                 write().and_then(|()| Err(Failure::of_disk("input/output error")))
             }
             None => write(),

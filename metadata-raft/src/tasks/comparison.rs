@@ -92,33 +92,33 @@ impl Comparisons {
         }
         let revision = Some(self.recent.latest()).filter(|revision| *revision > 0)?;
         let (view, began) = (self.recent.at(revision), Instant::now());
-        let (mut own, mut theirs) = (None, Vec::new());
-        while !(others.is_empty() && own.is_some()) {
+        let (mut own_hash, mut other_hashes) = (None, Vec::new());
+        while !(others.is_empty() && own_hash.is_some()) {
             let answers =
                 join_all(others.iter().map(|member| self.request_hash(*member, revision))).await;
             for (member, answer) in std::mem::take(&mut others).into_iter().zip(answers) {
                 match answer.filter(|answer| answer.unchecked_from.is_none()) {
                     Some(answer) if answer.hash.is_empty() => others.push(member),
-                    answer => theirs.extend(answer.map(|answer| (member, answer.hash))),
+                    answer => other_hashes.extend(answer.map(|answer| (member, answer.hash))),
                 }
             }
-            if others.is_empty() && theirs.is_empty() {
+            if others.is_empty() && other_hashes.is_empty() {
                 return None;
             }
-            match own {
+            match own_hash {
                 Some((_, took)) if began.elapsed() > WAIT_MIN.max(took * 10) => break,
                 Some(_) => {}
                 None => {
                     if let Hashing::Done(hash) = self.hashes.of(revision, || view.clone())? {
-                        own = Some((hash, began.elapsed()));
+                        own_hash = Some((hash, began.elapsed()));
                     }
                 }
             }
             sleep(POLL_INTERVAL).await;
         }
-        let (own, _) = own.filter(|_| !theirs.is_empty())?;
-        theirs.retain(|(_, hash)| hash[..] != own.as_bytes()[..]);
-        Some(theirs.into_iter().map(|(member, _)| member).collect())
+        let (own_hash, _) = own_hash.filter(|_| !other_hashes.is_empty())?;
+        other_hashes.retain(|(_, hash)| hash[..] != own_hash.as_bytes()[..]);
+        Some(other_hashes.into_iter().map(|(member, _)| member).collect())
     }
 
     async fn request_hash(&self, member: MemberId, revision: u64) -> Option<pb::HashStateResponse> {

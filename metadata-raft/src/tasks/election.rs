@@ -198,33 +198,33 @@ async fn campaign_after_rejecting(context: &MemberContext, candidate: MemberId) 
     let is_for = |vote: &Vote, member: MemberId| {
         !vote.is_committed() && vote.leader_id().node_id == member.as_u64()
     };
-    let (before, last_heartbeat) = (vote(), leadership.heartbeats.last());
+    let (initial_vote, last_heartbeat) = (vote(), leadership.heartbeats.last());
     // Wait for a heartbeat: from the candidate, if it wins without this vote, or from the old leader, if only the
     // candidate has lost contact.
-    let soon = Instant::now() + leadership.heartbeat;
+    let earliest = Instant::now() + leadership.heartbeat;
     sleep_until(
-        last_heartbeat.map_or(soon, |last_heartbeat| soon.max(last_heartbeat + leadership.lease)),
+        last_heartbeat.map_or(earliest, |last_heartbeat| earliest.max(last_heartbeat + leadership.lease)),
     )
     .await;
-    let mut now = vote();
-    let has_another = now != before && !is_for(&now, me) && !is_for(&now, candidate);
+    let mut current_vote = vote();
+    let has_another = current_vote != initial_vote && !is_for(&current_vote, me) && !is_for(&current_vote, candidate);
     if has_another || leadership.heartbeats.last() != last_heartbeat || leadership.is_mine() {
         return;
     }
     // Retry once, only if the candidate has voted for itself again.
     for _ in 0..2 {
         // This member's own election timer may have fired first.
-        let campaigns = is_for(&now, me);
+        let campaigns = is_for(&current_vote, me);
         if !campaigns
             && (context.here().is_err() || leadership.raft.trigger().elect().await.is_err())
         {
             return;
         }
-        let is_decided = |vote: &Vote| *vote != now && !is_for(vote, me);
+        let is_decided = |vote: &Vote| *vote != current_vote && !is_for(vote, me);
         let waiting = leadership.raft.wait(Some(ELECTION_TIMEOUT));
         let decided = waiting.metrics(|metrics| is_decided(&metrics.vote), "an election").await;
         match decided {
-            Ok(decided) if is_for(&decided.vote, candidate) => now = decided.vote,
+            Ok(decided) if is_for(&decided.vote, candidate) => current_vote = decided.vote,
             _ => return,
         }
     }

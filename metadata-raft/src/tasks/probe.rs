@@ -185,17 +185,17 @@ impl Prober {
     }
 
     /// Whether the responder's log matches this member's; `None` if the store cannot be read.
-    async fn is_same(&self, own: Option<&pb::LogMark>, answer: &pb::GreetResponse) -> Option<bool> {
+    async fn is_same(&self, own_mark: Option<&pb::LogMark>, answer: &pb::GreetResponse) -> Option<bool> {
         if answer.other_log {
             return Some(false);
         }
-        match (own, &answer.mark) {
+        match (own_mark, &answer.mark) {
             // An empty log is a prefix of any log. Older releases send no mark either.
             (None, _) | (_, None) => Some(true),
             // The responder's log is at least as long, and it has verified our mark.
-            (Some(own), Some(theirs)) if theirs.sequence >= own.sequence => Some(true),
-            (Some(_), Some(theirs)) => {
-                Some(self.compare(theirs.clone()).await.ok()? != Comparison::Other)
+            (Some(own_mark), Some(their_mark)) if their_mark.sequence >= own_mark.sequence => Some(true),
+            (Some(_), Some(their_mark)) => {
+                Some(self.compare(their_mark.clone()).await.ok()? != Comparison::Other)
             }
         }
     }

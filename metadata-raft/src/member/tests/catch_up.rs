@@ -118,13 +118,13 @@ async fn briefly_absent_member_catches_up_from_log() {
         alice.create(&channel, &format!("file {number}"), &[number]).await;
         number += 1;
     }
-    let begin = group.first_log_index(leader);
+    let first_index = group.first_log_index(leader);
     let raft = group.running_member(lagging).raft.clone();
-    let reached = last();
-    until("the follower has the whole log", || raft.metrics().borrow().last_log_index >= Some(reached)).await;
+    let last_index = last();
+    until("the follower has the whole log", || raft.metrics().borrow().last_log_index >= Some(last_index)).await;
     drop(raft);
     group.crash(lagging).await;
-    group.fill_until_truncated(&alice, leader, begin, "away").await;
+    group.fill_until_truncated(&alice, leader, first_index, "away").await;
     group.start(lagging).await.unwrap();
     group.assert_same_state(leader, lagging).await;
     let store = &group.running_member(lagging).store;
@@ -206,31 +206,31 @@ async fn invalid_or_unauthorised_snapshots_are_rejected() {
             .await
     };
     let as_leader = group.channel_as(follower, &peer(leader));
-    let good = messages(&header);
-    let end = good.len() - 1;
-    let mut flipped = good.clone();
+    let valid = messages(&header);
+    let end = valid.len() - 1;
+    let mut flipped = valid.clone();
     let middle = flipped[1].len() / 2;
     flipped[1][middle] ^= 1;
-    let mut later = good.clone();
-    later[0][0] = 2;
-    let mut longer = good.clone();
-    longer.push(good[end].clone());
+    let mut unknown_version = valid.clone();
+    unknown_version[0][0] = 2;
+    let mut with_extra_message = valid.clone();
+    with_extra_message.push(valid[end].clone());
     let foreign =
         Header { cluster: coffer_model::id::ClusterId::from_bytes([7; 32]), ..header.clone() };
     let candidate =
         Header { vote: Vote::new(vote.leader_id.term, vote.leader_id.node_id), ..header.clone() };
     let rows = [
-        (&as_leader, good[..end].to_vec(), "SNAPSHOT_DAMAGED"),
-        (&as_leader, good[..1].to_vec(), "SNAPSHOT_DAMAGED"),
+        (&as_leader, valid[..end].to_vec(), "SNAPSHOT_DAMAGED"),
+        (&as_leader, valid[..1].to_vec(), "SNAPSHOT_DAMAGED"),
         (&as_leader, vec![], "SNAPSHOT_DAMAGED"),
         (&as_leader, flipped, "SNAPSHOT_DAMAGED"),
-        (&as_leader, longer, "SNAPSHOT_DAMAGED"),
-        (&as_leader, later, "SNAPSHOT_VERSION"),
+        (&as_leader, with_extra_message, "SNAPSHOT_DAMAGED"),
+        (&as_leader, unknown_version, "SNAPSHOT_VERSION"),
         (&as_leader, messages(&foreign), "SNAPSHOT_FOREIGN"),
         (&as_leader, messages(&candidate), "NOT_YOURS"),
-        (&group.channel_as(follower, &peer(follower_of(follower))), good.clone(), "NOT_YOURS"),
-        (&group.node_channel(follower, 0), good.clone(), "NOT_A_MEMBER"),
-        (&group.channel(follower), good.clone(), "NOT_IN_DESCRIPTOR"),
+        (&group.channel_as(follower, &peer(follower_of(follower))), valid.clone(), "NOT_YOURS"),
+        (&group.node_channel(follower, 0), valid.clone(), "NOT_A_MEMBER"),
+        (&group.channel(follower), valid.clone(), "NOT_IN_DESCRIPTOR"),
     ];
     for (channel, messages, expected) in rows {
         let error = send(channel, &messages).await.unwrap_err();
@@ -238,10 +238,10 @@ async fn invalid_or_unauthorised_snapshots_are_rejected() {
     }
     // A snapshot from a deposed leader, or of entries already applied, is ignored. The response carries the current
     // vote.
-    let previous =
+    let from_deposed_leader =
         Header { vote: Vote::new_committed(0, vote.leader_id.node_id), ..header.clone() };
-    let known = Header { last: LogId::new(leader_id, 0), ..header };
-    for header in [previous, known] {
+    let already_applied = Header { last: LogId::new(leader_id, 0), ..header };
+    for header in [from_deposed_leader, already_applied] {
         let answer = send(&as_leader, &messages(&header)[..1]).await.unwrap().into_inner();
         assert_eq!(answer.message, encode_vote(&vote));
     }

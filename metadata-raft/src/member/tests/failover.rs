@@ -41,14 +41,14 @@ async fn lost_member_is_replaced() {
     let wanted: BTreeSet<u64> = group.latest.members.iter().map(|it| it.id.as_u64()).collect();
     let raft = &group.members[3].as_ref().unwrap().raft;
     let waiting = raft.wait(Some(TEST_TIMEOUT));
-    let made = waiting.metrics(
+    let membership_changed = waiting.metrics(
         |metrics| {
             let membership = metrics.membership_config.membership();
             membership.get_joint_config() == std::slice::from_ref(&wanted)
         },
         "the Raft membership matches the descriptor",
     );
-    made.await.unwrap();
+    membership_changed.await.unwrap();
     // With a second original member down, the quorum needs the new one.
     let second = group.any();
     group.crash(second).await;
@@ -159,8 +159,8 @@ async fn stopping_leader_waits_for_successor() {
     shutdown.request("the test says so");
     tokio::time::timeout(TEST_TIMEOUT, stopping.until(&shutdown)).await.unwrap().unwrap();
     let last_known = raft.metrics().borrow().current_leader;
-    let own = group.descriptor.members[leader].id.as_u64();
-    assert!(last_known.is_some_and(|last| last != own), "{last_known:?}");
+    let stopping_id = group.descriptor.members[leader].id.as_u64();
+    assert!(last_known.is_some_and(|last| last != stopping_id), "{last_known:?}");
     alice.create(&channel, "still here", &[]).await;
     group.stop_all().await;
 }
@@ -179,8 +179,8 @@ async fn stopping_leader_hands_over() {
     shutdown.request("the test says so");
     tokio::time::timeout(TEST_TIMEOUT, stopping.until(&shutdown)).await.unwrap().unwrap();
     let last_known = raft.metrics().borrow().current_leader;
-    let own = group.descriptor.members[leader].id.as_u64();
-    assert!(last_known.is_some_and(|last| last != own), "{last_known:?}");
+    let stopping_id = group.descriptor.members[leader].id.as_u64();
+    assert!(last_known.is_some_and(|last| last != stopping_id), "{last_known:?}");
     alice.create(&channel, "still here", &[]).await;
     group.stop_all().await;
 }

@@ -127,10 +127,10 @@ impl JoinFixture {
             ClusterServiceClient::new(channel.clone()).get_descriptor(request).await
         });
         let answer = answer.await.into_inner();
-        let mut followed = DescriptorChain::new(self.group.descriptor.clone());
-        followed.follow(&self.group.id, &answer.successors).unwrap();
+        let mut chain = DescriptorChain::new(self.group.descriptor.clone());
+        chain.follow(&self.group.id, &answer.successors).unwrap();
         let layouts = std::iter::once(answer.layout).chain(answer.former_layouts);
-        (followed, layouts.map(Into::into).collect())
+        (chain, layouts.map(Into::into).collect())
     }
 
     /// Stops the group and returns the decision and reason of every audit event for `method`.
@@ -182,12 +182,12 @@ async fn policy_violations_are_rejected_and_audited() {
     let request = fixture.request(0, &new, &fixture.token, |_| {});
     let status = fixture.join(&new.peer, &request).await.unwrap_err();
     assert_eq!(reason(&status), "NOT_SILENT");
-    let left: u64 = reason_of(&status).unwrap().metadata["left_ms"].parse().unwrap();
-    assert!((1..=LONG_DOWNTIME_MS).contains(&left), "{left}");
+    let remaining_ms: u64 = reason_of(&status).unwrap().metadata["left_ms"].parse().unwrap();
+    assert!((1..=LONG_DOWNTIME_MS).contains(&remaining_ms), "{remaining_ms}");
     assert!(retry_delay(&status).is_some());
 
-    let other = JoinToken::random().unwrap();
-    let wrong = fixture.request(0, &new, &other, |_| {});
+    let other_token = JoinToken::random().unwrap();
+    let wrong = fixture.request(0, &new, &other_token, |_| {});
     assert_eq!(rejection(fixture.join(&new.peer, &wrong).await), "WRONG_TOKEN");
     // A valid signature over different bytes.
     let another = fixture.request(1, &new, &fixture.token, |_| {});
@@ -197,17 +197,17 @@ async fn policy_violations_are_rejected_and_audited() {
     let extra_change =
         fixture.request(0, &new, &fixture.token, |next| next.open_registration = false);
     assert_eq!(rejection(fixture.join(&new.peer, &extra_change).await), "NOT_A_REPLACEMENT");
-    let moved =
+    let changes_zone =
         fixture.request(0, &new, &fixture.token, |next| next.nodes[0].zone = "b".to_owned());
-    assert_eq!(rejection(fixture.join(&new.peer, &moved).await), "NOT_A_REPLACEMENT");
-    let later = fixture.request(0, &new, &fixture.token, |next| next.number += 1);
-    assert_eq!(rejection(fixture.join(&new.peer, &later).await), "NOT_NEXT");
+    assert_eq!(rejection(fixture.join(&new.peer, &changes_zone).await), "NOT_A_REPLACEMENT");
+    let skips_number = fixture.request(0, &new, &fixture.token, |next| next.number += 1);
+    assert_eq!(rejection(fixture.join(&new.peer, &skips_number).await), "NOT_NEXT");
     // A server cannot join on behalf of another.
     assert_eq!(rejection(fixture.join(&new_node(1).peer, &request).await), "NOT_YOURS");
     let gateway = ProcessId::new("gateway", *new.id.as_bytes()).unwrap();
     assert_eq!(rejection(fixture.join(&gateway, &request).await), "NOT_YOURS");
-    let (followed, _) = fixture.verified_chain().await;
-    assert_eq!(followed.descriptor, fixture.group.latest);
+    let (chain, _) = fixture.verified_chain().await;
+    assert_eq!(chain.descriptor, fixture.group.latest);
 
     let audited = fixture.audit_outcomes("JoinService/Join").await;
     for (decision, reason) in [
@@ -233,12 +233,12 @@ async fn replaced_node_cannot_rejoin() {
     let lost = fixture.group.latest.nodes[1].id;
     let request = fixture.request(1, &new, &fixture.token, |_| {});
     let signed = fixture.join(&new.peer, &request).await.unwrap();
-    let (followed, layouts) = fixture.verified_chain().await;
+    let (chain, layouts) = fixture.verified_chain().await;
     let next: Descriptor = decode("descriptor", &request.descriptor).unwrap();
-    assert_eq!(followed.descriptor, next);
+    assert_eq!(chain.descriptor, next);
     let link = next.check_replacement(&fixture.group.latest);
     assert_eq!(link, Ok(Replaced::Node { lost, new: new.id }));
-    let layout = followed.verify_layout(&layouts[0], &fixture.group.id).unwrap();
+    let layout = chain.verify_layout(&layouts[0], &fixture.group.id).unwrap();
     assert_eq!((layout.version(), layouts.len()), (2, 2));
     assert!(layout.nodes().contains(&new.id) && !layout.nodes().contains(&lost));
     // A retry returns the same descriptor.

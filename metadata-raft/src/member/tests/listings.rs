@@ -70,32 +70,32 @@ async fn invalid_page_tokens_are_rejected() {
     let list = async |user: &User, request: pb::ListRequest| {
         directory(&channel).list(user.request(request)).await.map(tonic::Response::into_inner)
     };
-    let good = list(&alice, alice.list_request(1, "")).await.unwrap().next_page_token;
-    let parts: Vec<&str> = good.split('.').collect();
-    let [form, member, listing, tag] = parts[..] else { panic!("{good}") };
+    let valid_token = list(&alice, alice.list_request(1, "")).await.unwrap().next_page_token;
+    let parts: Vec<&str> = valid_token.split('.').collect();
+    let [form, member, listing, tag] = parts[..] else { panic!("{valid_token}") };
 
     // Another user's session, with the original directory and with their own.
-    let error = list(&bob, alice.list_request(1, &good)).await.unwrap_err();
+    let error = list(&bob, alice.list_request(1, &valid_token)).await.unwrap_err();
     assert_eq!((error.code(), reason(&error).as_str()), (Code::InvalidArgument, "PAGE_TOKEN"));
-    let error = list(&bob, bob.list_request(1, &good)).await.unwrap_err();
+    let error = list(&bob, bob.list_request(1, &valid_token)).await.unwrap_err();
     assert_eq!(reason(&error), "PAGE_TOKEN");
     // The token is rejected for a request with different fields.
-    let more = pb::ListRequest { want: Some(pb::Want::default()), ..alice.list_request(1, &good) };
+    let more = pb::ListRequest { want: Some(pb::Want::default()), ..alice.list_request(1, &valid_token) };
     assert_eq!(reason(&list(&alice, more).await.unwrap_err()), "PAGE_TOKEN");
 
     let other = |digits: &str| digits.replace(|_: char| true, "9");
     let rows = [
         // Truncated.
-        (good[..good.len() - 1].to_owned(), "PAGE_TOKEN"),
-        (good[..good.len() / 2].to_owned(), "PAGE_TOKEN"),
+        (valid_token[..valid_token.len() - 1].to_owned(), "PAGE_TOKEN"),
+        (valid_token[..valid_token.len() / 2].to_owned(), "PAGE_TOKEN"),
         (format!("{form}.{member}.{listing}"), "PAGE_TOKEN"),
         (form.to_owned(), "PAGE_TOKEN"),
         (".".to_owned(), "PAGE_TOKEN"),
         // Extra characters.
-        (format!("{good}0"), "PAGE_TOKEN"),
-        (format!(" {good}"), "PAGE_TOKEN"),
-        (good.repeat(1000), "PAGE_TOKEN"),
-        (good.to_uppercase() + "\u{0}", "PAGE_TOKEN"),
+        (format!("{valid_token}0"), "PAGE_TOKEN"),
+        (format!(" {valid_token}"), "PAGE_TOKEN"),
+        (valid_token.repeat(1000), "PAGE_TOKEN"),
+        (valid_token.to_uppercase() + "\u{0}", "PAGE_TOKEN"),
         // An unknown format version.
         (format!("2.{member}.{listing}.{tag}"), "PAGE_TOKEN"),
         // Well-formed, but for an unknown listing or member.
@@ -111,7 +111,7 @@ async fn invalid_page_tokens_are_rejected() {
     let page = list(&alice, alice.list_request(1, &last)).await.unwrap();
     assert!(page.entries.is_empty() && page.next_page_token.is_empty());
     // The original token is still valid.
-    assert_eq!(list(&alice, alice.list_request(10, &good)).await.unwrap().entries.len(), 2);
+    assert_eq!(list(&alice, alice.list_request(10, &valid_token)).await.unwrap().entries.len(), 2);
 
     // Version tokens are bound to their file.
     let file = kit::inode(&format!("{}/one", alice.home));

@@ -63,9 +63,9 @@ pub(crate) enum Flaw {
     /// Reads skip leadership confirmation.
     ReadsUnconfirmed,
     /// A retried request is applied again.
-    ForgetsRepeats,
+    SkipsDeduplication,
     /// A change that expects an entry's state from before its deletion is applied, resurrecting the entry.
-    ForgetsTombstones,
+    IgnoresTombstones,
 }
 
 /// Maximum violations recorded, as they tend to repeat.
@@ -88,7 +88,7 @@ struct Simulation {
     disk_slow_ms: AtomicU64,
     /// Invariant violations observed so far.
     violations: Mutex<Vec<String>>,
-    /// Earlier entry rows, which `Flaw::ForgetsTombstones` restores.
+    /// Earlier entry rows, which `Flaw::IgnoresTombstones` restores.
     previous: Mutex<PreviousRows>,
 }
 
@@ -133,11 +133,11 @@ pub(crate) fn applied(tables: &impl Tables) {
     }
 }
 
-/// Injects `Flaw::ForgetsTombstones`: restores deleted entries that the command expects to exist.
+/// Injects `Flaw::IgnoresTombstones`: restores deleted entries that the command expects to exist.
 pub(crate) fn forget_tombstones(tables: &mut Overlay<&Store>, command: &Prepared) {
     let Some(simulation) = present() else { return };
     let Prepared::Submission(submission) = command else { return };
-    if simulation.flaw != Some(Flaw::ForgetsTombstones) {
+    if simulation.flaw != Some(Flaw::IgnoresTombstones) {
         return;
     }
     let mut previous = simulation.previous.lock();

@@ -114,12 +114,12 @@ impl Lookup {
             }
             Some(token) => {
                 let listing = self.listings.find(&token)?;
-                let same = listing.principal == principal
+                let is_match = listing.principal == principal
                     && listing.directory == directory
                     && listing.want == want
                     && listing.deleted == message.deleted
                     && listing.at == message.at;
-                if !same {
+                if !is_match {
                     let text = "the page token belongs to a different listing";
                     return Err(invalid(Reason::PageToken, text));
                 }
@@ -338,6 +338,6 @@ fn parse_versions_token(file: &InodeId, token: &str) -> Result<Option<u64>, Stat
     let rest = token.strip_prefix("1.").ok_or_else(invalid_token)?;
     let (inode, before) = rest.split_once('.').ok_or_else(invalid_token)?;
     let before: u64 = before.parse().map_err(|_| invalid_token())?;
-    let same = inode.parse() == Ok(*file) && versions_token(file, before) == token;
-    if same { Ok(Some(before)) } else { Err(invalid_token()) }
+    let is_match = inode.parse() == Ok(*file) && versions_token(file, before) == token;
+    if is_match { Ok(Some(before)) } else { Err(invalid_token()) }
 }

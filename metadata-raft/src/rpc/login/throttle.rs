@@ -99,9 +99,9 @@ impl LoginThrottle {
             None
         };
         if let Some(text) = rejection {
-            let left = Duration::from_millis(MINUTE_MS - now_ms % MINUTE_MS);
+            let retry_after = Duration::from_millis(MINUTE_MS - now_ms % MINUTE_MS);
             let (code, reason) = (Code::ResourceExhausted, Reason::TooManyAttempts);
-            return Err(status_with_retry(code, reason, text, &[], left));
+            return Err(status_with_retry(code, reason, text, &[], retry_after));
         }
         for count in counts.of(&buckets) {
             *count = count.saturating_add(1);

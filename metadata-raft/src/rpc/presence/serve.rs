@@ -136,11 +136,11 @@ impl PeerCalls {
         let mut messages = self.presence.messages.subscribe();
         let mut known = BTreeMap::new();
         let mut checked_at = None::<Instant>;
-        let own = match self.caller(proof.clone(), note.clone()).await {
+        let principal = match self.caller(proof.clone(), note.clone()).await {
             Ok(caller) => caller.principal,
             Err(error) => return drop(to.send(Err(error)).await),
         };
-        let Some(_watching) = self.presence.watching(own) else {
+        let Some(_watching) = self.presence.watching(principal) else {
             return drop(to.send(Err(busy())).await);
         };
         loop {
@@ -186,9 +186,9 @@ impl PeerCalls {
                            updates = timeout(STOP_CHECK_INTERVAL, messages.recv()) => updates,
                        };
             let from = match updates {
-                Ok(Ok((from, recipient))) if recipient == own => from,
+                Ok(Ok((from, recipient))) if recipient == principal => from,
                 // Notifications were dropped: send one, so that the client checks for messages.
-                Ok(Err(RecvError::Lagged(_))) => own,
+                Ok(Err(RecvError::Lagged(_))) => principal,
                 Ok(_) | Err(_) => continue,
             };
             let view = self.reads.local();
@@ -407,9 +407,9 @@ impl PeersService for PeerCalls {
         let caller = self.caller(proof, note).await?;
         let (presence, at) = (Arc::clone(&self.presence), self.moment());
         let answer = reading(move || {
-            let own = presence.of(at, &session).map(|peer| peer.id().as_bytes().to_vec());
+            let own_peer_id = presence.of(at, &session).map(|peer| peer.id().as_bytes().to_vec());
             let mut answer = pb::FindSourcesResponse {
-                own: own.unwrap_or_default().into(),
+                own: own_peer_id.unwrap_or_default().into(),
                 ..Default::default()
             };
             let mut indices = BTreeMap::new();

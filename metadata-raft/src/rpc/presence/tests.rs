@@ -34,15 +34,15 @@ fn peers_expire_without_heartbeats() {
     assert_eq!(presence.all(at(18),).0.len(), 2);
     let complete_sources = |at| sessions(&presence.sources(at, &session(9), FILE, false).whole);
     assert_eq!(complete_sources(at(18)), [session(1)]);
-    let (left, incomplete) = presence.all(at(19));
-    assert_eq!((sessions(&left), incomplete), (vec![session(2)], false));
+    let (online, incomplete) = presence.all(at(19));
+    assert_eq!((sessions(&online), incomplete), (vec![session(2)], false));
     assert!(complete_sources(at(19)).is_empty(), "an expired peer is not a source");
     presence.leave(at(19), &session(2));
     assert!(presence.all(at(19)).0.is_empty());
     beat(at(20), 1, Some(vec![FILE]));
     let next = Moment { term: 2, now: began + Duration::from_secs(21) };
-    let (left, incomplete) = presence.all(next);
-    assert!(left.is_empty() && incomplete);
+    let (online, incomplete) = presence.all(next);
+    assert!(online.is_empty() && incomplete);
     assert!(!beat(next, 1, None).0, "the new leader wants to know its files");
 }
 

@@ -116,8 +116,8 @@ impl Receiver {
     }
 
     fn begin(&self, first: &[u8]) -> Result<Receiving, SnapshotError> {
-        let turn = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
-        Receiving::begin(&self.store, Header::decode(first, &CLUSTER)?, first, Arc::new(turn))
+        let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
+        Receiving::begin(&self.store, Header::decode(first, &CLUSTER)?, first, Arc::new(permit))
     }
 
     fn receive(&self, messages: &[Vec<u8>]) -> Result<Received, SnapshotError> {
@@ -258,7 +258,7 @@ fn empty_snapshot_installs() {
 #[test]
 fn damaged_stream_leaves_old_state() {
     let dir = tempfile::tempdir().unwrap();
-    let good = messages(&sender(dir.path()));
+    let valid = messages(&sender(dir.path()));
     let receiver = Receiver::new();
     let rejection = |what: &str, messages: &[Vec<u8>]| -> SnapshotError {
         let error = receiver.receive(messages).expect_err(what);
@@ -275,18 +275,18 @@ fn damaged_stream_leaves_old_state() {
         assert!(expected, "{what}: {error}");
     };
     // Each attempt creates and drops tables, so sample only a few positions.
-    let end = good.len() - 1;
+    let end = valid.len() - 1;
     for count in [1, 3, end] {
-        damaged(&format!("cut after {count} messages"), &good[..count]);
+        damaged(&format!("cut after {count} messages"), &valid[..count]);
     }
-    let mut later = good.clone();
-    later[2][0] = VERSION + 1;
-    let error = rejection("another version", &later);
+    let mut unknown_version = valid.clone();
+    unknown_version[2][0] = VERSION + 1;
+    let error = rejection("another version", &unknown_version);
     assert!(matches!(error, SnapshotError::Version(2)), "{error}");
     // Flip single bits in the framing, in row headers, keys and values, in a row that spans pieces, and in the trailer.
     let bits = [(0, 1), (0, 12), (0, 40), (1, 1), (1, 3), (1, 6), (1, 20), (1, 700_000), (4, 9)];
     for (number, offset) in bits.into_iter().chain([(end, 1), (end, 2), (end, 30)]) {
-        let mut flipped = good.clone();
+        let mut flipped = valid.clone();
         flipped[number][offset] ^= 1;
         let what = format!("a bit of byte {offset} of message {number}");
         let error = rejection(&what, &flipped);
@@ -295,28 +295,28 @@ fn damaged_stream_leaves_old_state() {
         assert!(foreign || damaged, "{what}: {error}");
     }
     for number in [1, end] {
-        let mut longer = good.clone();
+        let mut longer = valid.clone();
         longer[number].push(0);
         damaged(&format!("message {number} is long"), &longer);
     }
-    let mut missing = good.clone();
+    let mut missing = valid.clone();
     missing.remove(2);
     damaged("a piece is missing", &missing);
-    let mut twice = good.clone();
-    twice.insert(2, good[2].clone());
+    let mut twice = valid.clone();
+    twice.insert(2, valid[2].clone());
     damaged("a piece comes twice", &twice);
-    let mut ended = good.clone();
-    ended.push(good[end].clone());
+    let mut ended = valid.clone();
+    ended.push(valid[end].clone());
     damaged("it goes on after its end", &ended);
-    let mut two_headers = good.clone();
-    two_headers.insert(1, good[0].clone());
+    let mut two_headers = valid.clone();
+    two_headers.insert(1, valid[0].clone());
     damaged("it has two headers", &two_headers);
-    let mut swapped = good.clone();
+    let mut swapped = valid.clone();
     swapped.swap(1, 2);
     damaged("two pieces change places", &swapped);
     damaged("nothing", &[]);
     damaged("an empty message", &[vec![]]);
-    let mut foreign = good.clone();
+    let mut foreign = valid.clone();
     foreign[0] = Header { cluster: ClusterId::from_bytes([2; 32]), ..header() }.encode();
     let error = rejection("another cluster", &foreign);
     assert!(matches!(error, SnapshotError::Foreign(_)), "{error}");
@@ -356,11 +356,11 @@ fn damaged_stream_leaves_old_state() {
 fn install_is_atomic_across_crashes() {
     let dir = tempfile::tempdir().unwrap();
     let sender = sender(dir.path());
-    let (good, new) = (messages(&sender), StoreContents::new(all_rows(&View::of(&sender))));
+    let (valid, new) = (messages(&sender), StoreContents::new(all_rows(&View::of(&sender))));
     let receiver = Receiver::new();
-    let mut receiving = receiver.begin(&good[0]).unwrap();
+    let mut receiving = receiver.begin(&valid[0]).unwrap();
     assert_eq!(receiver.after_crash(), StoreContents::old(&receiver.rows));
-    for message in &good[1..] {
+    for message in &valid[1..] {
         receiving.take(message).unwrap();
         assert_eq!(receiver.after_crash(), StoreContents::old(&receiver.rows));
     }
@@ -372,17 +372,17 @@ fn install_is_atomic_across_crashes() {
     assert_eq!(receiver.after_crash(), new);
 
     // The swap fails, before or after reaching the disk.
-    for fault in [WriteFault::NotDone, WriteFault::DoneButReported] {
+    for fault in [WriteFault::FailsBeforeWrite, WriteFault::FailsAfterWrite] {
         let receiver = Receiver::new();
-        let received = receiver.receive(&good).unwrap();
+        let received = receiver.receive(&valid).unwrap();
         *receiver.store.fault.lock() = Some(fault);
         received.swap_in().unwrap_err();
         assert!(receiver.store.poison().reason().is_some());
         // The process keeps the old state, so that it serves nothing that may not be durable.
         assert_eq!(all_rows(&View::of(&receiver.store)), receiver.rows);
         let expected = match fault {
-            WriteFault::NotDone => &StoreContents::old(&receiver.rows),
-            WriteFault::DoneButReported => &new,
+            WriteFault::FailsBeforeWrite => &StoreContents::old(&receiver.rows),
+            WriteFault::FailsAfterWrite => &new,
         };
         assert_eq!(&receiver.after_crash(), expected, "{fault:?}");
         let Receiver { dir, store, .. } = receiver;
@@ -391,10 +391,10 @@ fn install_is_atomic_across_crashes() {
     }
     // A write fails during staging.
     let receiver = Receiver::new();
-    let mut receiving = receiver.begin(&good[0]).unwrap();
-    receiving.take(&good[1]).unwrap();
-    *receiver.store.fault.lock() = Some(WriteFault::DoneButReported);
-    let error = receiving.take(&good[2]).unwrap_err();
+    let mut receiving = receiver.begin(&valid[0]).unwrap();
+    receiving.take(&valid[1]).unwrap();
+    *receiver.store.fault.lock() = Some(WriteFault::FailsAfterWrite);
+    let error = receiving.take(&valid[2]).unwrap_err();
     assert!(matches!(error, SnapshotError::Store(StoreError::Poisoned(_))), "{error}");
     assert_eq!(receiver.after_crash(), StoreContents::old(&receiver.rows));
 }
@@ -402,9 +402,9 @@ fn install_is_atomic_across_crashes() {
 #[test]
 fn dropped_staging_cannot_be_installed() {
     let dir = tempfile::tempdir().unwrap();
-    let good = messages(&sender(dir.path()));
+    let valid = messages(&sender(dir.path()));
     let receiver = Receiver::new();
-    let received = receiver.receive(&good).unwrap();
+    let received = receiver.receive(&valid).unwrap();
     receiver.store.drop_other_generation().unwrap();
     received.swap_in().unwrap_err();
     assert_eq!(StoreContents::of(&receiver.store), StoreContents::old(&receiver.rows));

@@ -74,9 +74,9 @@ impl Administrator {
         let (requests, received) = mpsc::unbounded_channel();
         let channels = (0..HOSTS).map(|member| {
             let host = Host::Client(ADMINISTRATOR);
-            let line = Link::new(net, host, CancellationToken::new(), Host::Member(member));
+            let link = Link::new(net, host, CancellationToken::new(), Host::Member(member));
             let endpoint = Endpoint::from_static("http://member");
-            line.channel(endpoint.connect_timeout(Duration::from_secs(1)))
+            link.channel(endpoint.connect_timeout(Duration::from_secs(1)))
         });
         let sender = Sender { channels: channels.collect(), roster: roster.clone(), numbers: rng };
         let administrator = Self {

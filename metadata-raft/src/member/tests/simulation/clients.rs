@@ -296,9 +296,9 @@ impl Client {
         let host_index = if number > ADMINISTRATOR { number % CLIENTS } else { number };
         let host = Host::Client(host_index);
         let channels = (0..HOSTS).map(|member| {
-            let line = Link::new(net, host, CancellationToken::new(), Host::Member(member));
+            let link = Link::new(net, host, CancellationToken::new(), Host::Member(member));
             let endpoint = Endpoint::from_static("http://member");
-            line.channel(endpoint.connect_timeout(Duration::from_secs(1)))
+            link.channel(endpoint.connect_timeout(Duration::from_secs(1)))
         });
         Self {
             number,
@@ -328,15 +328,15 @@ impl Client {
     }
 
     /// Runs the workload, skipping the rounds in `skipped`, and returns the history.
-    pub(super) async fn work(mut self, length: RunSize, skipped: BTreeSet<usize>) -> Vec<Record> {
+    pub(super) async fn work(mut self, size: RunSize, skipped: BTreeSet<usize>) -> Vec<Record> {
         let session = self.account.sessions[self.host_index].1.hash();
         self.auditor =
-            (length.extra_clients > 0 || self.number % 2 == 1).then(|| Auditor::new(session));
-        let mut all = self.rng.clone();
-        for round in 0..length.rounds {
+            (size.extra_clients > 0 || self.number % 2 == 1).then(|| Auditor::new(session));
+        let mut client_rng = self.rng.clone();
+        for round in 0..size.rounds {
             // Each round has its own random stream, so skipping one does not affect the others.
-            self.rng = all.split();
-            pause(self.rng.below(length.think_ms_max)).await;
+            self.rng = client_rng.split();
+            pause(self.rng.below(size.think_ms_max)).await;
             if skipped.contains(&round) {
                 continue;
             }
@@ -429,16 +429,16 @@ impl Client {
         message: M,
         plain: impl FnOnce(Channel, Request<M>) -> F,
     ) -> Result<R, Status> {
-        let at = self.attempt(member);
+        let attempt = self.attempt(member);
         if let Some(auditor) = &mut self.auditor {
-            match auditor.call(&at, method, encode_message(&message)).await {
+            match auditor.call(&attempt, method, encode_message(&message)).await {
                 Err(status) if status.code() == Code::Unimplemented => {}
                 answer => return answer,
             }
         }
-        let mut request = with_header(message, &at.proof);
-        request.set_timeout(at.time);
-        let answer = timeout(at.time + Duration::from_secs(1), plain(at.channel, request)).await;
+        let mut request = with_header(message, &attempt.proof);
+        request.set_timeout(attempt.time);
+        let answer = timeout(attempt.time + Duration::from_secs(1), plain(attempt.channel, request)).await;
         Ok(answer.map_err(|_| Status::deadline_exceeded("it is late"))??.into_inner())
     }
 

@@ -78,13 +78,13 @@ fn failover_time(files: &Files, seed: u64, scenario: Scenario) -> Duration {
         if scenario == Scenario::IsolatedFollower {
             sleep(Timing::STANDARD.election_max).await;
         }
-        let wrote = client.prepare().await;
+        let records = client.prepare().await;
         let is_answered = |record: &Record| matches!(record, Record::Write { answer: Some(_), .. });
-        assert!(wrote.iter().any(is_answered), "{wrote:?}");
+        assert!(records.iter().any(is_answered), "{records:?}");
         group.crash(leader);
         net.unblock(&link);
 
-        let lost = Instant::now();
+        let crashed_at = Instant::now();
         if scenario == Scenario::LeaderRestarts {
             group.start(leader).await.unwrap();
         }
@@ -94,9 +94,9 @@ fn failover_time(files: &Files, seed: u64, scenario: Scenario) -> Duration {
             }
         };
         timeout(Duration::from_secs(60), has_leader).await.unwrap();
-        let (time, elected) = (lost.elapsed(), group.term());
+        let (time, elected_term) = (crashed_at.elapsed(), group.term());
         sleep(STABLE_FOR).await;
-        assert_eq!(group.term(), elected, "{scenario:?}, seed {seed}: another election");
+        assert_eq!(group.term(), elected_term, "{scenario:?}, seed {seed}: another election");
         group.end().await;
         CURRENT.set(None);
         time

@@ -81,22 +81,22 @@ pub(super) enum Kind {
 }
 
 /// Generates a fault schedule, ordered by start time.
-pub(super) fn plan(kind: Kind, length: &RunSize, rng: &mut SeededRng) -> Vec<PlannedFault> {
+pub(super) fn plan(kind: Kind, size: &RunSize, rng: &mut SeededRng) -> Vec<PlannedFault> {
     match kind {
-        Kind::Mixed => mixed(length, rng),
+        Kind::Mixed => mixed(size, rng),
         Kind::Outages => outages(rng),
     }
 }
 
-fn mixed(length: &RunSize, rng: &mut SeededRng) -> Vec<PlannedFault> {
+fn mixed(size: &RunSize, rng: &mut SeededRng) -> Vec<PlannedFault> {
     let ms = Duration::from_millis;
     let mut at = ms(200);
-    let count = length.faults_min + rng.below(length.faults_max - length.faults_min + 1);
-    let mut changes = length.changes_max;
+    let count = size.faults_min + rng.below(size.faults_max - size.faults_min + 1);
+    let mut changes = size.changes_max;
     (0..count)
         .map(|_| {
-            at += ms(rng.below(length.gap_ms_max));
-            let duration = ms(50 + rng.below(length.lasts_ms_max));
+            at += ms(rng.below(size.gap_ms_max));
+            let duration = ms(50 + rng.below(size.lasts_ms_max));
             PlannedFault { at, duration, fault: fault(rng, &mut changes) }
         })
         .collect()
@@ -144,8 +144,8 @@ fn fault(rng: &mut SeededRng, changes: &mut u64) -> Fault {
         }
         13..15 => {
             let how = match rng.below(2) {
-                0 => WriteFault::NotDone,
-                _ => WriteFault::DoneButReported,
+                0 => WriteFault::FailsBeforeWrite,
+                _ => WriteFault::FailsAfterWrite,
             };
             Fault::Disk { victim: victims, how }
         }
@@ -225,8 +225,8 @@ impl Fault {
                 net.block(&blocked, cut);
                 ActiveFault::Partitioned(blocked)
             }
-            Self::FaultRates(weather) => {
-                net.set_fault_rates(weather);
+            Self::FaultRates(rates) => {
+                net.set_fault_rates(rates);
                 ActiveFault::FaultRates
             }
             Self::Clock { by_ms } => {

@@ -52,12 +52,12 @@ impl Auditor {
 
     pub(super) async fn call<R: Signable>(
         &mut self,
-        at: &Attempt,
+        attempt: &Attempt,
         method: Method,
         message: Bytes,
     ) -> Result<R, Status> {
         let sent = Instant::now();
-        let (reply, claim) = self.ask(at, method, message).await?;
+        let (reply, claim) = self.ask(attempt, method, message).await?;
         let head = claim.signed.head;
         if let Some(known) = self.known.replace(head).filter(|it| !head.extends(it, reply.proof()))
         {
@@ -81,13 +81,13 @@ impl Auditor {
     }
 
     /// Sends the collected claims to one member for confirmation.
-    pub(super) async fn cross_check(&mut self, at: &Attempt) {
+    pub(super) async fn cross_check(&mut self, attempt: &Attempt) {
         let (claims, sent): (Vec<_>, Vec<_>) = std::mem::take(&mut self.claims).into_iter().unzip();
         let check = encode(&Check { claims: claims.clone() }).into();
-        let Ok((reply, by)) = self.ask(at, Method::Check, check).await else { return };
+        let Ok((reply, checker_claim)) = self.ask(attempt, Method::Check, check).await else { return };
         let verdicts: Vec<Verdict> = decode("verdicts", &reply.answer).unwrap();
         for ((claim, sent), verdict) in claims.iter().zip(sent).zip(&verdicts) {
-            match judge(claim, &by.signed, verdict, sent.elapsed().as_millis().try_into().ok()) {
+            match judge(claim, &checker_claim.signed, verdict, sent.elapsed().as_millis().try_into().ok()) {
                 CrossCheckResult::Confirms => CONFIRMED.set(CONFIRMED.get() + 1),
                 CrossCheckResult::Abstains => {}
                 CrossCheckResult::Contradicts(how) => {
@@ -100,7 +100,7 @@ impl Auditor {
 
     async fn ask(
         &mut self,
-        at: &Attempt,
+        attempt: &Attempt,
         method: Method,
         message: Bytes,
     ) -> Result<(pb::AskResponse, Claim), Status> {
@@ -109,11 +109,11 @@ impl Auditor {
         let wrapped = (method, message.clone());
         let (request, ask) =
             pb::AskRequest::wrap(self.calls.to_le_bytes(), Some(self.session), since, wrapped);
-        let mut ask = with_header(ask, &at.proof);
-        ask.set_timeout(at.time);
+        let mut ask = with_header(ask, &attempt.proof);
+        ask.set_timeout(attempt.time);
         set_wrapped_method(&mut ask, method.name());
         let reply =
-            timeout(at.time + Duration::from_secs(1), directory(&at.channel).ask(ask)).await;
+            timeout(attempt.time + Duration::from_secs(1), directory(&attempt.channel).ask(ask)).await;
         let reply = reply.map_err(|_| Status::deadline_exceeded("it is late"))??.into_inner();
         let signed = reply.statement_for(&request).unwrap();
         Ok((reply, Claim { signed, subject: Subject::Read { request, message: message.to_vec() } }))

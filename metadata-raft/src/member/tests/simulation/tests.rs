@@ -66,10 +66,10 @@ fn report_failure(files: &Files, script: &Script, verdict: Verdict) {
 /// no request twice, serves no stale read, purges nothing early and converges.
 #[test]
 fn random_faults_keep_all_guarantees() {
-    let (count, met) = play_seeds(seeds(QUICK_SEEDS, SEEDS), script, "group");
+    let (count, event_counts) = play_seeds(seeds(QUICK_SEEDS, SEEDS), script, "group");
     // A full set of seeds must cover every kind of event; a single seed need not.
-    let lacks_coverage = count >= SEEDS && (met.contains(&0) || CONFIRMED.get() < count);
-    assert!(!lacks_coverage, "something never happened: {met:?}");
+    let lacks_coverage = count >= SEEDS && (event_counts.contains(&0) || CONFIRMED.get() < count);
+    assert!(!lacks_coverage, "something never happened: {event_counts:?}");
 }
 
 /// Every client cross-checks every answer under faults, and none may raise a false alarm.
@@ -85,7 +85,7 @@ fn honest_members_never_contradict_each_other() {
 /// Runs the seeds and panics if any fails. Returns the number of seeds, and how often each kind of event occurred.
 fn play_seeds(all: Range<u64>, script: impl Fn(u64) -> Script, soak: &str) -> (u64, [u64; 11]) {
     let files = Files::prepared();
-    let (mut failed, mut met, mut operations) = (Vec::new(), [0; 11], 0);
+    let (mut failed, mut event_counts, mut operations) = (Vec::new(), [0; 11], 0);
     let is_verbose = has_explicit_seeds();
     for seed in all.clone() {
         let script = script(seed);
@@ -99,7 +99,7 @@ fn play_seeds(all: Range<u64>, script: impl Fn(u64) -> Script, soak: &str) -> (u
             lost, reset, doubled, slow, snapshots, restarts, unanswered, torn, poisoned, changes,
             purged,
         ];
-        for (sum, counts) in met.iter_mut().zip(counts) {
+        for (sum, counts) in event_counts.iter_mut().zip(counts) {
             *sum += counts;
         }
         if is_verbose || !verdict.violations.is_empty() {
@@ -121,7 +121,7 @@ fn play_seeds(all: Range<u64>, script: impl Fn(u64) -> Script, soak: &str) -> (u
     println!("{} passed, {} failed", count - seeds.len() as u64, seeds.len());
     println!("{operations} operations, {} answers confirmed by a second member", CONFIRMED.get());
     assert!(seeds.is_empty(), "run again with COFFER_SEED={}", seeds[0]);
-    (count, met)
+    (count, event_counts)
 }
 
 /// Proves S6, S19 of docs/semantics.md.
@@ -140,12 +140,12 @@ fn acknowledged_writes_survive_power_loss() {
 }
 
 /// Returns the first run in which the injected flaw causes a violation that contains `expected_text`.
-fn detect_flaw(files: &Files, kind: Kind, flaw: Flaw, by: &str) -> (Script, Verdict) {
+fn detect_flaw(files: &Files, kind: Kind, flaw: Flaw, expected_text: &str) -> (Script, Verdict) {
     for seed in 1..=FLAW_SEEDS {
         let script = Script { kind, flaw: Some(flaw), ..Script::of(seed, RunSize::LONG) };
         let verdict = play(files, &script);
         println!("{}: {:?}", describe(&script, &verdict), verdict.violations.first());
-        if verdict.violations.iter().any(|violation| violation.contains(by)) {
+        if verdict.violations.iter().any(|violation| violation.contains(expected_text)) {
             return (script, verdict);
         }
     }
@@ -156,8 +156,8 @@ fn detect_flaw(files: &Files, kind: Kind, flaw: Flaw, by: &str) -> (Script, Verd
 #[test]
 #[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
 fn injected_acknowledgement_before_sync_is_detected() {
-    let by = "and the log knows nothing of it";
-    detect_flaw(&Files::prepared(), Kind::Outages, Flaw::AcknowledgesTooEarly, by);
+    let expected_text = "and the log knows nothing of it";
+    detect_flaw(&Files::prepared(), Kind::Outages, Flaw::AcknowledgesTooEarly, expected_text);
 }
 
 /// Members serve reads from local state without confirmation.
@@ -179,7 +179,7 @@ fn injected_duplicate_apply_is_detected() {
     detect_flaw(
         &Files::prepared(),
         Kind::Mixed,
-        Flaw::ForgetsRepeats,
+        Flaw::SkipsDeduplication,
         "carried out more than once",
     );
 }
@@ -188,9 +188,9 @@ fn injected_duplicate_apply_is_detected() {
 #[test]
 #[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
 fn injected_resurrection_is_detected_and_shrunk() {
-    const BY: &str = "brought back what was deleted";
+    const EXPECTED_TEXT: &str = "brought back what was deleted";
     let files = Files::prepared();
-    let (script, verdict) = detect_flaw(&files, Kind::Mixed, Flaw::ForgetsTombstones, BY);
+    let (script, verdict) = detect_flaw(&files, Kind::Mixed, Flaw::IgnoresTombstones, EXPECTED_TEXT);
     let (faults, records) = (verdict.faults, verdict.records);
     let is_halved = |it: &Verdict| it.faults <= faults / 2 && it.records <= records / 2;
     let (shortest, verdict) = shrink(&files, &script, verdict, is_halved);
