@@ -92,8 +92,8 @@ pub fn reply_with(mut response: impl Signable) -> pb::AskResponse {
 /// Decodes the response in a successful `AskResponse`, and restores its tickets and page token prefix.
 pub fn response_of<R: Signable>(reply: &pb::AskResponse) -> Result<R, Malformed> {
     let mut response: R = decode_message(reply.answer.clone())?;
-    for (place, ticket) in response.tickets().into_iter().zip(&reply.tickets) {
-        place.clone_from(ticket);
+    for (slot, ticket) in response.tickets().into_iter().zip(&reply.tickets) {
+        slot.clone_from(ticket);
     }
     if let Some(token) = response.page_token() {
         token.insert_str(0, &reply.listing);

@@ -125,8 +125,8 @@ mod tests {
     #[test]
     fn method_paths_and_reason_lists_are_well_formed() {
         let methods = methods();
-        for wanted in ["/coffer.v1.ChunkService/PutChunks", "/coffer.v1.DirectoryService/Read"] {
-            assert!(methods.iter().any(|(method, _)| method == wanted), "{methods:?}");
+        for expected_path in ["/coffer.v1.ChunkService/PutChunks", "/coffer.v1.DirectoryService/Read"] {
+            assert!(methods.iter().any(|(method, _)| method == expected_path), "{methods:?}");
         }
     }
 }

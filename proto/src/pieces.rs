@@ -8,7 +8,7 @@ use crate::internal::PullChunksResponse;
 use crate::v1::{Fetched, GetChunksResponse, PutChunksRequest};
 
 /// Smaller payloads are copied, which is cheaper than a separate piece.
-const OWN_PIECE_BYTES_MIN: usize = 16 << 10;
+const ZERO_COPY_BYTES_MIN: usize = 16 << 10;
 
 /// A message that can be encoded without copying its large payloads.
 pub trait InPieces {
@@ -20,22 +20,22 @@ pub trait InPieces {
 struct Pieces {
     finished: Vec<Bytes>,
     /// Buffered bytes that follow the finished pieces.
-    small: BytesMut,
+    buffer: BytesMut,
 }
 
 impl Pieces {
     fn key_and_length(&mut self, tag: u32, length: usize) {
-        encode_key(tag, WireType::LengthDelimited, &mut self.small);
-        encode_varint(length as u64, &mut self.small);
+        encode_key(tag, WireType::LengthDelimited, &mut self.buffer);
+        encode_varint(length as u64, &mut self.buffer);
     }
 
     fn bytes(&mut self, tag: u32, bytes: &Bytes) {
         self.key_and_length(tag, bytes.len());
-        if bytes.len() < OWN_PIECE_BYTES_MIN {
-            self.small.put_slice(bytes);
+        if bytes.len() < ZERO_COPY_BYTES_MIN {
+            self.buffer.put_slice(bytes);
             return;
         }
-        self.finished.push(self.small.split().freeze());
+        self.finished.push(self.buffer.split().freeze());
         self.finished.push(bytes.clone());
     }
 
@@ -47,8 +47,8 @@ impl Pieces {
     }
 
     fn end(mut self) -> Vec<Bytes> {
-        if !self.small.is_empty() {
-            self.finished.push(self.small.freeze());
+        if !self.buffer.is_empty() {
+            self.finished.push(self.buffer.freeze());
         }
         self.finished
     }
@@ -63,8 +63,8 @@ impl InPieces for PutChunksRequest {
             pieces.bytes(2, chunk);
         }
         if *layout_version != 0 {
-            encode_key(3, WireType::Varint, &mut pieces.small);
-            encode_varint(*layout_version, &mut pieces.small);
+            encode_key(3, WireType::Varint, &mut pieces.buffer);
+            encode_varint(*layout_version, &mut pieces.buffer);
         }
         pieces.end()
     }
@@ -102,7 +102,7 @@ mod tests {
 
     use super::*;
 
-    const LENGTHS: [usize; 6] = [0, 1, 200, OWN_PIECE_BYTES_MIN - 1, OWN_PIECE_BYTES_MIN, 1 << 20];
+    const LENGTHS: [usize; 6] = [0, 1, 200, ZERO_COPY_BYTES_MIN - 1, ZERO_COPY_BYTES_MIN, 1 << 20];
 
     fn payloads() -> Vec<Bytes> {
         (1u8..).zip(LENGTHS).map(|(fill, length)| Bytes::from(vec![fill; length])).collect()
