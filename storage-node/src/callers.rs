@@ -17,7 +17,7 @@ const UNREAD_BYTES: usize = 128 << 20;
 /// Minimum charge of a call against a limit.
 const CALL_BYTES_MIN: usize = 4 << 10;
 /// Retry hint when the node is overloaded.
-const OVERLOAD_PAUSE: Duration = Duration::from_millis(200);
+const OVERLOAD_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Server limits for the client port, a small fraction of those for the internal port.
 pub(crate) fn client_limits() -> ServerLimits {
@@ -103,8 +103,8 @@ impl Callers {
 /// Releases the part of a permit that exceeds the response's actual size.
 pub(crate) fn shrink(permit: &mut Permit, bytes: usize) {
     if let Some(permit) = permit {
-        let spare = permit.num_permits().saturating_sub(bytes.max(CALL_BYTES_MIN));
-        drop(permit.split(spare));
+        let excess = permit.num_permits().saturating_sub(bytes.max(CALL_BYTES_MIN));
+        drop(permit.split(excess));
     }
 }
 
@@ -112,7 +112,7 @@ fn try_reserve(bound: &Arc<Semaphore>, bytes: usize) -> Result<OwnedSemaphorePer
     let permits = u32::try_from(bytes.max(CALL_BYTES_MIN)).unwrap_or(u32::MAX);
     Arc::clone(bound).try_acquire_many_owned(permits).map_err(|_| {
         let message = "the storage node is overloaded; try again shortly";
-        status_with_retry(Code::ResourceExhausted, Reason::Overloaded, message, &[], OVERLOAD_PAUSE)
+        status_with_retry(Code::ResourceExhausted, Reason::Overloaded, message, &[], OVERLOAD_RETRY_DELAY)
     })
 }
 

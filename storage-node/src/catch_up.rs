@@ -9,9 +9,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Maximum time without repair progress. Longer than the grace period for a missing chunk (`settle`).
-const PAUSE_MAX: Duration = Duration::from_secs(120);
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum total wait. A node with a new volume may need longer, and continues in the background.
-const WAIT_MAX: Duration = Duration::from_secs(30 * 60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Set once all chunks that reconciliation found missing since startup have been fetched.
 #[derive(Default)]
@@ -45,8 +45,8 @@ impl Wait {
         if fetched > self.fetched {
             (self.fetched, self.last_progress) = (fetched, now);
         }
-        now.duration_since(self.last_progress) >= PAUSE_MAX
-            || now.duration_since(self.began) >= WAIT_MAX
+        now.duration_since(self.last_progress) >= STALL_TIMEOUT
+            || now.duration_since(self.began) >= CATCH_UP_TIMEOUT
     }
 }
 
@@ -58,16 +58,16 @@ mod tests {
     fn catch_up_wait_is_bounded() {
         let began = Instant::now();
         let mut wait = Wait::new(began);
-        assert!(!wait.is_over(0, began + PAUSE_MAX / 2));
-        assert!(!wait.is_over(1, began + PAUSE_MAX));
-        assert!(!wait.is_over(1, began + PAUSE_MAX * 3 / 2));
-        assert!(wait.is_over(1, began + PAUSE_MAX * 2), "nobody has the rest");
+        assert!(!wait.is_over(0, began + STALL_TIMEOUT / 2));
+        assert!(!wait.is_over(1, began + STALL_TIMEOUT));
+        assert!(!wait.is_over(1, began + STALL_TIMEOUT * 3 / 2));
+        assert!(wait.is_over(1, began + STALL_TIMEOUT * 2), "nobody has the rest");
 
         let mut wait = Wait::new(began);
-        let steps = u32::try_from(WAIT_MAX.as_secs() / PAUSE_MAX.as_secs()).unwrap_or(0) * 2;
+        let steps = u32::try_from(CATCH_UP_TIMEOUT.as_secs() / STALL_TIMEOUT.as_secs()).unwrap_or(0) * 2;
         for step in 1..steps {
-            assert!(!wait.is_over(u64::from(step), began + PAUSE_MAX / 2 * step));
+            assert!(!wait.is_over(u64::from(step), began + STALL_TIMEOUT / 2 * step));
         }
-        assert!(wait.is_over(u64::from(steps), began + WAIT_MAX), "a large volume takes longer");
+        assert!(wait.is_over(u64::from(steps), began + CATCH_UP_TIMEOUT), "a large volume takes longer");
     }
 }

@@ -9,13 +9,13 @@ use tokio::time::Instant;
 pub(crate) const HOLD_MS: u64 = 60 * 60 * 1000;
 
 pub(crate) struct LogClock {
-    known: Mutex<Option<(LogTime, Instant)>>,
+    last_reported: Mutex<Option<(LogTime, Instant)>>,
     hold_ms: u64,
 }
 
 impl LogClock {
     pub(crate) const fn new(hold_ms: u64) -> Self {
-        Self { known: Mutex::new(None), hold_ms }
+        Self { last_reported: Mutex::new(None), hold_ms }
     }
 
     /// How long an uncommitted chunk is kept.
@@ -25,16 +25,16 @@ impl LogClock {
 
     /// Records a log time from the metadata group. The estimate never goes back.
     pub(crate) fn learn(&self, time: LogTime) {
-        let mut known = self.known.lock();
-        if time > LogTime::ZERO && known.is_none_or(|(since, at)| time > extrapolate(since, at)) {
-            *known = Some((time, Instant::now()));
+        let mut last_reported = self.last_reported.lock();
+        if time > LogTime::ZERO && last_reported.is_none_or(|(reported_time, received_at)| time > extrapolate(reported_time, received_at)) {
+            *last_reported = Some((time, Instant::now()));
         }
     }
 
     /// The estimated log time; `None` until a member has reported one.
     pub(crate) fn now(&self) -> Option<LogTime> {
-        let known = *self.known.lock();
-        known.map(|(since, at)| extrapolate(since, at))
+        let last_reported = *self.last_reported.lock();
+        last_reported.map(|(reported_time, received_at)| extrapolate(reported_time, received_at))
     }
 
     /// The current time by both the wall clock and log time.
@@ -51,6 +51,6 @@ pub(crate) fn now_unix_ms() -> u64 {
     coffer_service::clock::now_ms()
 }
 
-fn extrapolate(since: LogTime, at: Instant) -> LogTime {
-    since.plus_ms(u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX))
+fn extrapolate(reported_time: LogTime, received_at: Instant) -> LogTime {
+    reported_time.plus_ms(u64::try_from(received_at.elapsed().as_millis()).unwrap_or(u64::MAX))
 }

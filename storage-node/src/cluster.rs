@@ -82,7 +82,7 @@ impl MemberKeys for Cluster {
 pub(crate) struct Cluster {
     id: ClusterId,
     folder: PathBuf,
-    followed: Mutex<DescriptorChain>,
+    chain: Mutex<DescriptorChain>,
     view: RwLock<View>,
     /// Set if the members do not recognise this node.
     is_unknown: AtomicBool,
@@ -100,24 +100,24 @@ impl Cluster {
         folder: PathBuf,
     ) -> Result<Self, ClusterError> {
         create_private_dir(&folder)?;
-        let mut followed = DescriptorChain::new(first);
-        while let Some(number) = followed.descriptor.number.checked_add(1) {
+        let mut chain = DescriptorChain::new(first);
+        while let Some(number) = chain.descriptor.number.checked_add(1) {
             let bytes = match std::fs::read(folder.join(descriptor_name(number))) {
                 Ok(bytes) => bytes,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => break,
                 Err(error) => return Err(error.into()),
             };
-            if let Err(error) = step(&mut followed, &bytes, &id) {
+            if let Err(error) = step(&mut chain, &bytes, &id) {
                 tracing::warn!(%error, number, "a stored descriptor is damaged; fetching it again");
                 break;
             }
         }
         let view =
-            View { descriptor: Arc::new(followed.descriptor.clone()), layouts: Arc::new([]) };
+            View { descriptor: Arc::new(chain.descriptor.clone()), layouts: Arc::new([]) };
         Ok(Self {
             id,
             folder,
-            followed: Mutex::new(followed),
+            chain: Mutex::new(chain),
             view: RwLock::new(view),
             is_unknown: AtomicBool::new(false),
             moved: Moved::default(),
@@ -139,15 +139,15 @@ impl Cluster {
 
     /// The node's current timeline: the history of the log since the latest recovery.
     pub(crate) fn timeline(&self) -> u64 {
-        self.followed.lock().timeline()
+        self.chain.lock().timeline()
     }
 
     /// The timeline that the node would be on after applying the valid descriptors in `signed`.
     pub(crate) fn timeline_after(&self, signed: &[Bytes]) -> u64 {
-        let mut followed = self.followed.lock().clone();
+        let mut chain = self.chain.lock().clone();
         // Ignore the error: `learn_descriptors` reports invalid descriptors.
-        let _ = followed.follow(&self.id, signed);
-        followed.timeline()
+        let _ = chain.follow(&self.id, signed);
+        chain.timeline()
     }
 
     /// The signed descriptors after the one with this number, for a restored member that lacks them.
@@ -186,13 +186,13 @@ impl Cluster {
     /// Verifies and applies successor descriptors in order. Those before an invalid one stay applied.
     pub(crate) fn learn_descriptors(&self, signed: &[Bytes]) -> Result<(), ClusterError> {
         for bytes in signed {
-            let mut followed = self.followed.lock().clone();
-            step(&mut followed, bytes, &self.id)?;
-            let next = followed.descriptor.clone();
+            let mut chain = self.chain.lock().clone();
+            step(&mut chain, bytes, &self.id)?;
+            let next = chain.descriptor.clone();
             // Persist first: a removed node must not serve again after a restart.
             write_atomically(&self.folder.join(descriptor_name(next.number)), bytes, PRIVATE_FILE)?;
             tracing::info!(number = next.number, "descriptor updated");
-            *self.followed.lock() = followed;
+            *self.chain.lock() = chain;
             let mut view = self.view.write();
             if Recovery::between(&view.descriptor, &next).is_some() {
                 // The restored state may have an earlier layout.
@@ -209,20 +209,20 @@ impl Cluster {
         current: &[u8],
         previous: &[Bytes],
     ) -> Result<(), ClusterError> {
-        let known = self.view();
-        let followed = self.followed.lock().clone();
-        let current = followed.verify_layout(current, &self.id)?;
+        let current_view = self.view();
+        let chain = self.chain.lock().clone();
+        let current = chain.verify_layout(current, &self.id)?;
         let version = current.version();
         let mut layouts = vec![current];
         for signed in previous {
             // Skip a layout that cannot be verified because its signer is not an administrator any more.
-            let Ok(layout) = followed.verify_layout(signed, &self.id) else { continue };
+            let Ok(layout) = chain.verify_layout(signed, &self.id) else { continue };
             if layouts.last().is_some_and(|newer| layout.version() < newer.version()) {
                 layouts.push(layout);
             }
         }
-        let retires = known.layouts.len() > layouts.len();
-        if version < known.layout_version() || version == known.layout_version() && !retires {
+        let has_retired_layout = current_view.layouts.len() > layouts.len();
+        if version < current_view.layout_version() || version == current_view.layout_version() && !has_retired_layout {
             return Ok(());
         }
         tracing::info!(version, previous = layouts.len() - 1, "the layouts changed");
@@ -233,12 +233,12 @@ impl Cluster {
 }
 
 fn step(
-    followed: &mut DescriptorChain,
+    chain: &mut DescriptorChain,
     bytes: &[u8],
     cluster: &ClusterId,
 ) -> Result<(), DescriptorError> {
     let signed: SignedDescriptor = decode("cluster descriptor", bytes)?;
-    followed.step(cluster, &signed)
+    chain.step(cluster, &signed)
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ const SEGMENTS_PER_PASS: usize = 256;
 /// Shards per index scan batch.
 const SHARDS_PER_SCAN: usize = 16_384;
 /// Target bytes moved per flush.
-const MOVED_BYTES: usize = 1 << 20;
+const MOVED_BYTES_PER_FLUSH: usize = 1 << 20;
 /// Leases rewritten per flush.
 const LEASES_PER_FLUSH: usize = 4096;
 /// Upper bound on the dead-space threshold when space is scarce, so that space is reclaimed in batches before writes
@@ -44,7 +44,7 @@ const DEAD_PERCENT_TIGHT: u64 = 5;
 /// Interval of the free-space check, and between passes while the disk is full.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Backoff after a disk or index error, or when there is no space to compact into.
-const FAILURE_PAUSE: Duration = Duration::from_secs(60);
+const FAILURE_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Compaction interval, threshold and rate limit.
 #[derive(Clone, Copy, Debug)]
@@ -134,7 +134,7 @@ impl<D: Disk> Compactor<D> {
                 Ok(_) => {}
                 Err(error) => {
                     tracing::warn!(%error, "compaction failed; will retry");
-                    sleep(FAILURE_PAUSE).await;
+                    sleep(FAILURE_BACKOFF).await;
                 }
             }
             self.wait().await;
@@ -189,10 +189,10 @@ impl<D: Disk> Compactor<D> {
             }
         }
         // Remove empty segments first, which needs no space.
-        let (empty, left): (Vec<_>, Vec<_>) = chosen.into_iter().partition(|it| it.live_bytes == 0);
+        let (empty, non_empty): (Vec<_>, Vec<_>) = chosen.into_iter().partition(|it| it.live_bytes == 0);
         let mut removed = self.reclaim(&empty).await?;
-        if !left.is_empty() {
-            let fitting = fitting(&left, &self.space()?);
+        if !non_empty.is_empty() {
+            let fitting = fitting(&non_empty, &self.space()?);
             if fitting.is_empty() {
                 return if removed > 0 { Ok(removed) } else { Err(StoreError::Full) };
             }
@@ -244,7 +244,7 @@ impl<D: Disk> Compactor<D> {
                 let begin = Instant::now();
                 let mut bytes = 0;
                 let batch: Vec<_> = std::iter::from_fn(|| {
-                    let next = shards.next_if(|_| bytes < MOVED_BYTES)?;
+                    let next = shards.next_if(|_| bytes < MOVED_BYTES_PER_FLUSH)?;
                     bytes += usize::try_from(next.1.length).unwrap_or(usize::MAX);
                     Some(next)
                 })
@@ -301,8 +301,8 @@ fn choose(usage: &[Usage], dead_percent: u64) -> Vec<Usage> {
 }
 
 /// Whether `bytes` is non-zero and at least `percent` per cent of `total`.
-fn reaches_percent(bytes: u64, percent: u64, all: u64) -> bool {
-    bytes > 0 && u128::from(bytes) * 100 >= u128::from(all) * u128::from(percent)
+fn reaches_percent(bytes: u64, percent: u64, total: u64) -> bool {
+    bytes > 0 && u128::from(bytes) * 100 >= u128::from(total) * u128::from(percent)
 }
 
 /// Whether to seal and compact the active segment: the disk is full, and its dead bytes justify giving up its unused
@@ -321,15 +321,15 @@ fn should_compact_active(usage: &[Usage], dead_percent: u64, space: &Space) -> b
 /// into the reserve.
 fn fitting(chosen: &[Usage], space: &Space) -> BTreeSet<u64> {
     let mut left_bytes = if space.is_lent { 0 } else { space.for_chunks };
-    let that_fit = chosen.iter().take_while(|it| {
+    let fitting_prefix = chosen.iter().take_while(|it| {
         let rest = left_bytes.checked_sub(it.live_bytes);
         left_bytes = rest.unwrap_or(left_bytes);
         rest.is_some()
     });
-    let mut fitting: BTreeSet<u64> = that_fit.map(|it| it.segment).collect();
+    let mut fitting: BTreeSet<u64> = fitting_prefix.map(|it| it.segment).collect();
     if fitting.is_empty() {
-        let one = chosen.first().filter(|it| it.live_bytes < space.for_compaction);
-        fitting.extend(one.map(|it| it.segment));
+        let emptiest = chosen.first().filter(|it| it.live_bytes < space.for_compaction);
+        fitting.extend(emptiest.map(|it| it.segment));
     }
     fitting
 }

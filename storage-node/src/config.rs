@@ -137,7 +137,7 @@ mod tests {
 
     use super::*;
 
-    const NEEDED: &str = r#"
+    const REQUIRED_KEYS: &str = r#"
 listen = "127.0.0.1:7421"
 advertise = "node-0:7421"
 data_dir = "/data"
@@ -148,10 +148,10 @@ certificate = "certificate"
 key = "key"
 "#;
 
-    fn read(more: &str) -> Result<Config, ConfigError> {
+    fn read(extra_keys: &str) -> Result<Config, ConfigError> {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("storage.toml");
-        std::fs::write(&file, format!("{more}{NEEDED}")).unwrap();
+        std::fs::write(&file, format!("{extra_keys}{REQUIRED_KEYS}")).unwrap();
         read_config(Some(&file))
     }
 
@@ -161,7 +161,7 @@ key = "key"
         let table = |text: &str| {
             let dir = tempfile::tempdir().unwrap();
             let file = dir.path().join("storage.toml");
-            std::fs::write(&file, format!("{NEEDED}[clients]\n{text}")).unwrap();
+            std::fs::write(&file, format!("{REQUIRED_KEYS}[clients]\n{text}")).unwrap();
             read_config(Some(&file))
         };
         let config = table("listen = \"0.0.0.0:7426\"\nadvertise = \"node-0:7426\"\n").unwrap();

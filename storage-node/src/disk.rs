@@ -16,9 +16,9 @@ pub(crate) use space::SPARE_BYTES;
 
 /// Each cache of open files may use the file descriptor limit divided by this. The rest is for connections and other
 /// uses.
-const FILES_PART: usize = 4;
+const FILE_LIMIT_DIVISOR: usize = 4;
 /// The minimum number of open files needed to make progress.
-const FILES_MIN: usize = 4;
+const OPEN_FILES_MIN: usize = 4;
 
 /// A directory of segment files.
 pub(crate) trait Disk: Send + Sync + 'static {
@@ -69,9 +69,9 @@ pub(crate) trait Segment: Send + Sync + 'static {
 /// Whether a read error concerns only the requested bytes rather than the whole disk: a bad sector, a file system
 /// checksum mismatch or a truncated file.
 pub(crate) fn is_damage(error: &io::Error) -> bool {
-    let system = error.raw_os_error().map(Errno::from_raw_os_error);
+    let errno = error.raw_os_error().map(Errno::from_raw_os_error);
     error.kind() == io::ErrorKind::UnexpectedEof
-        || matches!(system, Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN))
+        || matches!(errno, Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN))
 }
 
 /// A temporary resource shortage. Unlike a disk failure, it leaves no data in doubt.
@@ -97,6 +97,6 @@ impl Shortage {
 /// Caps `wanted` open files at one cache's share of the descriptor limit.
 pub(crate) fn open_file_budget(wanted: usize) -> usize {
     let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let part = usize::try_from(limit).unwrap_or(usize::MAX) / FILES_PART;
-    wanted.min(part).max(FILES_MIN)
+    let share = usize::try_from(limit).unwrap_or(usize::MAX) / FILE_LIMIT_DIVISOR;
+    wanted.min(share).max(OPEN_FILES_MIN)
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 /// Smaller payloads are copied, which is cheaper than a separate piece.
-const OWN_PIECE_BYTES_MIN: usize = 4 << 10;
+const ZERO_COPY_BYTES_MIN: usize = 4 << 10;
 
 #[derive(Default)]
 pub(crate) struct WriteBuffer {
@@ -23,21 +23,21 @@ impl WriteBuffer {
 
     /// Like [`WriteBuffer::add`], but references large payloads instead of copying them.
     pub(crate) fn add_shared(&mut self, bytes: &Bytes) {
-        if bytes.len() < OWN_PIECE_BYTES_MIN {
+        if bytes.len() < ZERO_COPY_BYTES_MIN {
             self.add(bytes);
             return;
         }
-        self.end_small();
+        self.finish_buffered_piece();
         self.pieces.push(bytes.clone());
     }
 
     /// Returns the pieces in order; all are non-empty.
     pub(crate) fn into_pieces(mut self) -> Vec<Bytes> {
-        self.end_small();
+        self.finish_buffered_piece();
         self.pieces
     }
 
-    fn end_small(&mut self) {
+    fn finish_buffered_piece(&mut self) {
         if !self.small.is_empty() {
             self.pieces.push(std::mem::take(&mut self.small).into());
         }
@@ -50,7 +50,7 @@ mod tests {
 
     #[test]
     fn pieces_keep_order_without_copying_large_payloads() {
-        let large = Bytes::from(vec![1; OWN_PIECE_BYTES_MIN]);
+        let large = Bytes::from(vec![1; ZERO_COPY_BYTES_MIN]);
         let small = Bytes::from_static(b"small");
         let mut buffer = WriteBuffer::default();
         assert!(buffer.is_empty());

@@ -56,7 +56,7 @@ impl GracePeriod {
         let ms = if keep_purged.is_zero() {
             0
         } else {
-            shortened(keep_purged, store.totals().bytes, store.capacity_bytes())
+            scaled_grace_period_ms(keep_purged, store.totals().bytes, store.capacity_bytes())
         };
         Self { view: cluster.view(), node, ms }
     }
@@ -68,11 +68,11 @@ impl GracePeriod {
 }
 
 /// The grace period in ms. It shrinks with the free space, so that deletion always relieves a full disk.
-fn shortened(keep: Duration, used_bytes: u64, capacity_bytes: u64) -> u64 {
-    let (full, none) = GRACE_FREE_PER_MILLE;
+fn scaled_grace_period_ms(grace_period: Duration, used_bytes: u64, capacity_bytes: u64) -> u64 {
+    let (full_grace_per_mille, no_grace_per_mille) = GRACE_FREE_PER_MILLE;
     let free = u128::from(capacity_bytes.saturating_sub(used_bytes)) * 1000
         / u128::from(capacity_bytes.max(1));
-    let ms = keep.as_millis() * (free.clamp(none, full) - none) / (full - none);
+    let ms = grace_period.as_millis() * (free.clamp(no_grace_per_mille, full_grace_per_mille) - no_grace_per_mille) / (full_grace_per_mille - no_grace_per_mille);
     u64::try_from(ms).unwrap_or(u64::MAX)
 }
 
@@ -106,7 +106,7 @@ impl GarbageCollector {
         };
         let listed = store.index().surplus(self.after.as_ref(), RELEASE_CHUNKS_MAX)?;
         self.after = listed.get(RELEASE_CHUNKS_MAX - 1).copied();
-        let (keep, mut candidates) =
+        let (grace_period, mut candidates) =
             (GracePeriod::now(self.keep_purged, cluster, node, store), Vec::new());
         for chunk in listed {
             let location = store.index().location(&ShardKey::replica(chunk))?;
@@ -114,7 +114,7 @@ impl GarbageCollector {
             let surplus_ms =
                 store.index().surplus_since(&chunk)?.unwrap_or(0).abs_diff(now_unix_ms());
             if location.is_some_and(|location| location.keep_until < now)
-                && surplus_ms >= keep.ms_of(&chunk)
+                && surplus_ms >= grace_period.ms_of(&chunk)
             {
                 candidates.push(chunk);
             }
@@ -145,11 +145,11 @@ impl GarbageCollector {
                     }
                 }
             }
-            let agreed = released_by_majority(descriptor.members.len(), &releases, &candidates);
+            let released = released_by_majority(descriptor.members.len(), &releases, &candidates);
             // A majority under an older descriptor does not count.
             let is_current = cluster.view().descriptor.number == descriptor.number;
-            if !agreed.is_empty() && is_current && history.may_delete() {
-                deleted = store.delete(agreed).await?;
+            if !released.is_empty() && is_current && history.may_delete() {
+                deleted = store.delete(released).await?;
                 tracing::debug!(chunks = deleted, "surplus chunks deleted");
             }
         }
@@ -204,14 +204,14 @@ fn released_by_majority(
     releases: &[Release],
     candidates: &[ChunkId],
 ) -> Vec<(ChunkId, LogTime)> {
-    let mut agreed = Vec::new();
+    let mut released = Vec::new();
     for chunk in candidates {
         let names = |release: &&Release| release.chunks.binary_search(chunk).is_ok();
         let mut times: Vec<_> = releases.iter().filter(names).map(|it| it.time).collect();
         times.sort_unstable_by(|earlier, later| later.cmp(earlier));
-        agreed.extend(times.get(members / 2).map(|time| (*chunk, *time)));
+        released.extend(times.get(members / 2).map(|time| (*chunk, *time)));
     }
-    agreed
+    released
 }
 
 #[cfg(test)]

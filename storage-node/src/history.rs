@@ -24,7 +24,7 @@ use crate::store::{Store, StoreError, run_blocking};
 
 /// A lagging member looks like one that was rolled back. Garbage collection stops at once, but the alert waits this
 /// long.
-const BEHIND_MAX: Duration = Duration::from_secs(15);
+const MEMBER_LAG_MAX: Duration = Duration::from_secs(15);
 
 /// Identifies an entry of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -62,14 +62,14 @@ enum MarkStatus {
 
 /// Compares the node's mark with a member's newest log entry. `other_log` is set if the member reported a different
 /// log.
-fn check_mark(own: Option<Mark>, newest: Option<Mark>, other_log: bool) -> MarkStatus {
-    let Some(own) = own else { return newest.map_or(MarkStatus::Nothing, MarkStatus::Confirms) };
+fn check_mark(node_mark: Option<Mark>, newest: Option<Mark>, other_log: bool) -> MarkStatus {
+    let Some(node_mark) = node_mark else { return newest.map_or(MarkStatus::Nothing, MarkStatus::Confirms) };
     match newest {
         None if other_log => MarkStatus::IsShorter,
         None => MarkStatus::Nothing,
-        Some(newest) if newest.sequence < own.sequence && other_log => MarkStatus::IsShorter,
-        Some(newest) if newest.sequence < own.sequence => MarkStatus::Nothing,
-        Some(newest) if other_log || newest.sequence == own.sequence && newest != own => {
+        Some(newest) if newest.sequence < node_mark.sequence && other_log => MarkStatus::IsShorter,
+        Some(newest) if newest.sequence < node_mark.sequence => MarkStatus::Nothing,
+        Some(newest) if other_log || newest.sequence == node_mark.sequence && newest != node_mark => {
             MarkStatus::Denies
         }
         Some(newest) => MarkStatus::Confirms(newest),
@@ -126,9 +126,9 @@ impl History {
         response: &wire::ReportNodeResponse,
         store: &Store<D>,
     ) -> Result<(), StoreError> {
-        let own = self.0.lock().mark;
+        let node_mark = self.0.lock().mark;
         let newest = response.mark.as_ref().and_then(Mark::parse);
-        match (check_mark(own, newest, response.other_log), newest) {
+        match (check_mark(node_mark, newest, response.other_log), newest) {
             (MarkStatus::Nothing, _) => Ok(()),
             (MarkStatus::Confirms(newest), _) => self.confirm(newest, store).await,
             // An empty store has nothing to lose.
@@ -161,7 +161,7 @@ impl History {
         let before = self.0.lock().mismatch;
         let since = before.map_or(now, |mismatch| mismatch.since);
         let was_certain = before.is_some_and(|mismatch| mismatch.is_certain);
-        let is_certain = was_certain || is_certain || now.duration_since(since) >= BEHIND_MAX;
+        let is_certain = was_certain || is_certain || now.duration_since(since) >= MEMBER_LAG_MAX;
         self.0.lock().mismatch = Some(Mismatch { since, is_certain });
         if is_certain && !was_certain {
             tracing::error!(

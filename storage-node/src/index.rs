@@ -27,18 +27,18 @@ const SHARDS: &str = "shards";
 const META: &str = "meta";
 const MISSING: &str = "missing";
 const SURPLUS: &str = "surplus";
-const CURSOR: &[u8] = b"cursor";
-const MARK: &[u8] = b"mark";
+const FEED_CURSOR_KEY: &[u8] = b"cursor";
+const MARK_KEY: &[u8] = b"mark";
 /// The file with a backup of the newest metadata log entry seen (the mark). It survives RocksDB corruption, but not
 /// removal of the index.
 const MARK_FILE: &str = "coffer-mark";
 /// The maximum age of the mark in `MARK_FILE`. The members do not release chunks younger than this.
 const MARK_FILE_AGE_MAX: Duration = Duration::from_secs(60);
-const TOTALS: &[u8] = b"totals";
-const OWNER: &[u8] = b"owner";
+const TOTALS_KEY: &[u8] = b"totals";
+const OWNER_KEY: &[u8] = b"owner";
 /// The key of the scrub progress. It cannot be `scrub`, because keys that start with `s` belong to segments.
-const PASS: &[u8] = b"pass";
-const PROVEN: &[u8] = b"proven";
+const SCRUB_PASS_KEY: &[u8] = b"pass";
+const PROVEN_KEY: &[u8] = b"proven";
 const SEGMENT_PREFIX: u8 = b's';
 /// Maximum open SST files.
 const OPEN_FILES_MAX: usize = 128;
@@ -160,7 +160,7 @@ pub(crate) struct IndexBatch {
 }
 
 /// The extension given to a corrupt index when it is moved aside, replacing any earlier one.
-const ASIDE: &str = "damaged";
+const DAMAGED_EXTENSION: &str = "damaged";
 /// Whether an error means corruption. Other errors may be transient and do not trigger a rebuild.
 fn is_damage(error: &rocksdb::Error) -> bool {
     matches!(error.kind(), ErrorKind::Corruption | ErrorKind::InvalidArgument)
@@ -193,7 +193,7 @@ impl Index {
         };
         // Create the replacement first, to rule out a failure of the whole disk.
         let staging = path.with_extension("anew");
-        let aside = path.with_extension(ASIDE);
+        let damaged_path = path.with_extension(DAMAGED_EXTENSION);
         let io = |error: std::io::Error| damaged(format!("{why}, and cannot be rebuilt: {error}"));
         remove_if_exists(&staging).map_err(io)?;
         let fresh = Self::open_db(&staging)?;
@@ -201,8 +201,8 @@ impl Index {
             fresh.set_mark(&mark)?;
         }
         drop(fresh);
-        remove_if_exists(&aside).map_err(io)?;
-        std::fs::rename(path, &aside).map_err(io)?;
+        remove_if_exists(&damaged_path).map_err(io)?;
+        std::fs::rename(path, &damaged_path).map_err(io)?;
         std::fs::rename(&staging, path).map_err(io)?;
         let folder = path.parent().unwrap_or(path);
         sync_directory(folder).map_err(io)?;
@@ -291,7 +291,7 @@ impl Index {
     }
 
     pub(crate) fn totals(&self) -> Result<Totals, IndexError> {
-        Ok(self.load(META, TOTALS)?.unwrap_or_default())
+        Ok(self.load(META, TOTALS_KEY)?.unwrap_or_default())
     }
 
     pub(crate) fn indexed(&self, segment: u64) -> Result<Option<u64>, IndexError> {
@@ -391,11 +391,11 @@ impl Index {
 
     /// The ID of the node that owns the index; `None` before the first start.
     pub(crate) fn owner(&self) -> Result<Option<[u8; 16]>, IndexError> {
-        self.load(META, OWNER)
+        self.load(META, OWNER_KEY)
     }
 
     pub(crate) fn set_owner(&self, owner: &[u8; 16]) -> Result<(), IndexError> {
-        self.db.put_cf(self.family(META), OWNER, encode(owner)).map_err(|it| self.write_failed(it))
+        self.db.put_cf(self.family(META), OWNER_KEY, encode(owner)).map_err(|it| self.write_failed(it))
     }
 
     pub(crate) fn write(&self, batch: &IndexBatch) -> Result<(), IndexError> {
@@ -415,7 +415,7 @@ impl Index {
             rows.delete_cf(self.family(SURPLUS), key.chunk.as_bytes());
         }
         if let Some(totals) = &batch.totals {
-            rows.put_cf(self.family(META), TOTALS, encode(totals));
+            rows.put_cf(self.family(META), TOTALS_KEY, encode(totals));
         }
         for (segment, offset) in &batch.indexed {
             rows.put_cf(self.family(META), segment_key(*segment), encode(offset));
@@ -425,18 +425,18 @@ impl Index {
 
     /// The feed position up to which every assigned chunk is stored or marked as missing.
     pub(crate) fn cursor(&self) -> Result<u64, IndexError> {
-        Ok(self.load(META, CURSOR)?.unwrap_or(0))
+        Ok(self.load(META, FEED_CURSOR_KEY)?.unwrap_or(0))
     }
 
     /// The newest confirmed entry of the metadata log, if any.
     pub(crate) fn mark(&self) -> Result<Option<Mark>, IndexError> {
-        self.load(META, MARK)
+        self.load(META, MARK_KEY)
     }
 
     /// Durably stores the newest metadata log entry seen.
     pub(crate) fn set_mark(&self, mark: &Mark) -> Result<(), IndexError> {
         self.db
-            .put_cf(self.family(META), MARK, encode(mark))
+            .put_cf(self.family(META), MARK_KEY, encode(mark))
             .map_err(|it| self.write_failed(it))?;
         self.sync()?;
         let mut saved = self.mark_saved_at.lock();
@@ -458,7 +458,7 @@ impl Index {
         }
         .map_err(|error| damaged(format!("cannot remove the mark: {error}")))?;
         *saved = None;
-        self.db.delete_cf(self.family(META), MARK).map_err(|it| self.write_failed(it))?;
+        self.db.delete_cf(self.family(META), MARK_KEY).map_err(|it| self.write_failed(it))?;
         self.sync()
     }
 
@@ -486,11 +486,11 @@ impl Index {
 
     /// The saved scrub progress.
     pub(crate) fn pass(&self) -> Result<Option<ScrubPass>, IndexError> {
-        self.load(META, PASS)
+        self.load(META, SCRUB_PASS_KEY)
     }
 
     pub(crate) fn set_pass(&self, pass: &ScrubPass) -> Result<(), IndexError> {
-        self.db.put_cf(self.family(META), PASS, encode(pass)).map_err(|it| self.write_failed(it))
+        self.db.put_cf(self.family(META), SCRUB_PASS_KEY, encode(pass)).map_err(|it| self.write_failed(it))
     }
 
     /// Applies `updates` atomically. Chunks already marked as missing or surplus keep their timestamp.
@@ -518,7 +518,7 @@ impl Index {
             }
         }
         if let Some(cursor) = updates.cursor {
-            rows.put_cf(self.family(META), CURSOR, encode(&cursor));
+            rows.put_cf(self.family(META), FEED_CURSOR_KEY, encode(&cursor));
         }
         self.db.write(rows).map_err(|it| self.write_failed(it))
     }
@@ -638,12 +638,12 @@ impl Index {
     /// The layout version and feed position at which this node last verified that it holds all its assigned chunks, if
     /// any.
     pub(crate) fn proven(&self) -> Result<Option<Proven>, IndexError> {
-        self.load(META, PROVEN)
+        self.load(META, PROVEN_KEY)
     }
 
     pub(crate) fn set_proven(&self, proven: &Proven) -> Result<(), IndexError> {
         self.db
-            .put_cf(self.family(META), PROVEN, encode(proven))
+            .put_cf(self.family(META), PROVEN_KEY, encode(proven))
             .map_err(|it| self.write_failed(it))
     }
 

@@ -50,10 +50,10 @@ impl Signer for Key {
     }
 }
 
-/// A pseudo-random chunk of `length` bytes, seeded by `name`.
-pub(crate) fn chunk(name: u64, length: usize) -> SealedChunk<Bytes> {
+/// A pseudo-random chunk of `length` bytes, seeded by `seed`.
+pub(crate) fn chunk(seed: u64, length: usize) -> SealedChunk<Bytes> {
     let mut bytes = vec![0; length];
-    let mut seeded = blake3::Hasher::new().update(&name.to_le_bytes()).finalize_xof();
+    let mut seeded = blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof();
     seeded.fill(&mut bytes);
     SealedChunk::hash(Bytes::from(bytes)).unwrap()
 }

@@ -43,12 +43,12 @@ impl Connections {
 
     /// Returns a channel to `address`. The certificate is checked against `listed_address`, the member's address in the
     /// descriptor.
-    fn to(&self, address: &str, signed: &str) -> Result<Channel, ChannelError> {
+    fn to(&self, address: &str, listed_address: &str) -> Result<Channel, ChannelError> {
         #[cfg(test)]
         if let Some(origin) = &self.simulated {
             return Ok(origin.channel(address, CALL_TIMEOUT));
         }
-        self.channels.channel(address, host_of(signed))
+        self.channels.channel(address, host_of(listed_address))
     }
 
     /// A channel that accepts only the identity `peer`.
@@ -106,10 +106,10 @@ impl Members {
         let members = self.cluster.member_addresses();
         let mut last_error = Status::unavailable("the cluster has no members");
         for attempt in 0..members.len() {
-            let at = (self.last + attempt) % members.len();
-            match self.ask_one(&members[at], &call).await {
+            let index = (self.last + attempt) % members.len();
+            match self.ask_one(&members[index], &call).await {
                 Ok(response) => {
-                    self.last = at;
+                    self.last = index;
                     return Ok(response);
                 }
                 Err(error) => last_error = error,

@@ -50,7 +50,7 @@ const AWAITED_MAX: usize = if cfg!(test) { 64 } else { 65_536 };
 /// A nearly full node reconciles again after this many polling intervals (30 s by default).
 const POLLS_WHEN_FULL: u32 = 60;
 /// A nearly full node pauses for at least this multiple of a sweep's duration before the next sweep.
-const TIME_PART_WHEN_FULL: u32 = 20;
+const PAUSE_FACTOR_WHEN_FULL: u32 = 20;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Schedule {
@@ -207,7 +207,7 @@ impl<D: Disk> Reconciler<D> {
                 }
                 Err(Failure::Store(error)) => {
                     tracing::warn!(%error, "cannot compare the store with the committed chunk references");
-                    self.schedule.poll_every.max(FAILURE_PAUSE)
+                    self.schedule.poll_every.max(FAILURE_BACKOFF)
                 }
             };
             tokio::select! {
@@ -258,7 +258,7 @@ impl<D: Disk> Reconciler<D> {
 
     /// Compares the next page. After an error, the next step resumes the sweep.
     async fn continue_sweep(&mut self, mut sweep: Sweep) -> Result<bool, Failure> {
-        let followed = self.parts.store.index().cursor().map_err(StoreError::from)?;
+        let feed_cursor = self.parts.store.index().cursor().map_err(StoreError::from)?;
         let page = match self.page(sweep.after).await {
             Ok(page) => page,
             Err(error) => {
@@ -266,7 +266,7 @@ impl<D: Disk> Reconciler<D> {
                 return Err(error.into());
             }
         };
-        if page.position < followed {
+        if page.position < feed_cursor {
             // Reads are confirmed by a majority, so a lower position means a rollback, not a lagging member.
             self.parts.history.handle_rollback(page.position, &self.parts.store)?;
             return Ok(true);
@@ -331,7 +331,7 @@ impl<D: Disk> Reconciler<D> {
     fn end(&mut self, sweep: Sweep) {
         self.due = Instant::now() + self.schedule.compare_every;
         let pause = self.schedule.poll_every * POLLS_WHEN_FULL;
-        self.due_when_full = Instant::now() + pause.max(self.began.elapsed() * TIME_PART_WHEN_FULL);
+        self.due_when_full = Instant::now() + pause.max(self.began.elapsed() * PAUSE_FACTOR_WHEN_FULL);
         self.too_many_missing = sweep.too_many_missing;
         let missing = sweep.missing;
         tracing::debug!(missing = missing.len(), "reconciliation complete");
@@ -384,7 +384,7 @@ impl<D: Disk> Reconciler<D> {
 }
 
 /// Backoff after a disk or index error.
-const FAILURE_PAUSE: Duration = Duration::from_secs(5);
+const FAILURE_BACKOFF: Duration = Duration::from_secs(5);
 
 /// How to treat missing chunks that no row references.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -406,17 +406,17 @@ fn compare<D: Disk>(
     let mut missing = Vec::new();
     let (mut from, mut rows) = (after, &page.rows[..]);
     loop {
-        let mut held = store.index().chunks_after(from.as_ref(), BATCH_CHUNKS)?;
-        let batch_end = held.get(BATCH_CHUNKS - 1).copied();
+        let mut stored = store.index().chunks_after(from.as_ref(), BATCH_CHUNKS)?;
+        let batch_end = stored.get(BATCH_CHUNKS - 1).copied();
         let is_last = batch_end.is_none() || page.end.is_some() && batch_end >= page.end;
         let end = if is_last { page.end } else { batch_end };
         let is_within = |chunk: &ChunkId| end.is_none_or(|end| *chunk <= end);
-        held.truncate(held.partition_point(is_within));
-        let (own, remaining) = rows.split_at(rows.partition_point(is_within));
-        let surplus = missing_from(&held, own);
-        missing.extend(store.record_expected(own, &surplus, now_unix_ms(), None)?);
+        stored.truncate(stored.partition_point(is_within));
+        let (batch_rows, remaining) = rows.split_at(rows.partition_point(is_within));
+        let surplus = missing_from(&stored, batch_rows);
+        missing.extend(store.record_expected(batch_rows, &surplus, now_unix_ms(), None)?);
         if unreferenced == Unreferenced::Unneeded {
-            store.drop_unneeded_missing(from.as_ref(), end.as_ref(), own, page.position)?;
+            store.drop_unneeded_missing(from.as_ref(), end.as_ref(), batch_rows, page.position)?;
         }
         if is_last {
             return Ok(missing);
@@ -425,14 +425,14 @@ fn compare<D: Disk>(
     }
 }
 
-/// The elements of `held` that are not in `rows`. Both are sorted.
-fn missing_from(held: &[ChunkId], rows: &[ChunkId]) -> Vec<ChunkId> {
+/// The elements of `stored` that are not in `rows`. Both are sorted.
+fn missing_from(stored: &[ChunkId], rows: &[ChunkId]) -> Vec<ChunkId> {
     let mut rows = rows.iter().peekable();
     let is_surplus = |chunk: &&ChunkId| {
         while rows.next_if(|row| row < chunk).is_some() {}
         rows.peek() != Some(chunk)
     };
-    held.iter().filter(is_surplus).copied().collect()
+    stored.iter().filter(is_surplus).copied().collect()
 }
 
 #[cfg(test)]

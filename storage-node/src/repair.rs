@@ -47,7 +47,7 @@ use crate::run::ROLE;
 use crate::store::{Store, StoreError, run_blocking};
 
 /// Minimum retry interval after a failed report.
-const FIRST_REPORT_EVERY: Duration = Duration::from_millis(200);
+const REPORT_RETRY_MIN: Duration = Duration::from_millis(200);
 /// Rows per `ReadFeed` call.
 const ROWS_PER_CALL: u32 = 4096;
 /// Chunks requested from each other storage node per round. A response holds 4 MiB, so large chunks take several calls.
@@ -155,7 +155,7 @@ impl<D: Disk> RepairWorker<D> {
                     }
                     Err(error) => {
                         tracing::debug!(error = error.message(), "no member accepted the report");
-                        FIRST_REPORT_EVERY.max(report_every / 10)
+                        REPORT_RETRY_MIN.max(report_every / 10)
                     }
                 };
                 next_report = Instant::now() + pause;
@@ -207,7 +207,7 @@ impl<D: Disk> RepairWorker<D> {
         if self.parts.cluster.view().layout().is_none() {
             return Ok(false);
         }
-        let followed = match self.follow().await {
+        let followed = match self.follow_feed().await {
             Err(Failure::Store(error)) => return Err(error.into()),
             followed => followed,
         };
@@ -220,7 +220,7 @@ impl<D: Disk> RepairWorker<D> {
     }
 
     /// Reads new feed rows and marks absent chunks as missing.
-    async fn follow(&mut self) -> Result<bool, Failure> {
+    async fn follow_feed(&mut self) -> Result<bool, Failure> {
         let cursor = self.parts.store.index().cursor().map_err(StoreError::from)?;
         let request = wire::ReadFeedRequest {
             node_id: Bytes::copy_from_slice(self.parts.node.as_bytes()),
@@ -260,11 +260,11 @@ impl<D: Disk> RepairWorker<D> {
             run_blocking(move || store.verify_missing(&unverified)).await??;
         }
         let view = self.parts.cluster.view();
-        let Plan { pulls: asked, rest } =
+        let Plan { pulls: pulls_by_sibling, rest } =
             plan(view.layouts(), self.parts.node, &self.siblings, &wanted, self.cursor.pass);
         // The next round resumes where this one ends.
         self.cursor = rest.map_or(next, |rest| Cursor { from: Some(rest), ..self.cursor });
-        let streams = asked.iter().flat_map(|(sibling, chunks)| {
+        let streams = pulls_by_sibling.iter().flat_map(|(sibling, chunks)| {
             let part = chunks.len().div_ceil(STREAMS_PER_SIBLING).max(1);
             chunks.chunks(part).map(|part| (*sibling, part))
         });
@@ -304,7 +304,7 @@ impl<D: Disk> RepairWorker<D> {
             self.cursor = next;
             let listed = store.index().missing(self.cursor.from.as_ref(), ROUND_CHUNKS)?;
             next = self.cursor.after(listed.get(ROUND_CHUNKS - 1).map(|(chunk, _)| *chunk));
-            for (chunk, noticed) in listed {
+            for (chunk, missing_since_ms) in listed {
                 if live_holders(view.layouts(), *node, &self.siblings, &chunk)
                     != self.cursor.holders
                 {
@@ -312,8 +312,8 @@ impl<D: Disk> RepairWorker<D> {
                 }
                 if store.has(&chunk)? {
                     unverified.push(chunk);
-                } else if is_settled(noticed, now, settle_ms)
-                    && (noticed == QUARANTINED || !is_at_capacity)
+                } else if is_settled(missing_since_ms, now, settle_ms)
+                    && (missing_since_ms == QUARANTINED || !is_at_capacity)
                 {
                     wanted.push(chunk);
                 }
@@ -329,25 +329,25 @@ impl<D: Disk> RepairWorker<D> {
     async fn pull_from(&self, sibling: NodeId, chunks: &[ChunkId]) -> Result<Pulled, Failure> {
         let mut pulled = Pulled::default();
         let Some(Sibling { address, .. }) = self.siblings.get(&sibling) else { return Ok(pulled) };
-        let peer = ProcessId::new(ROLE, *sibling.as_bytes()).map_err(unusable)?;
-        let channel = self.connections.to_process(address, &peer).map_err(unusable)?;
+        let peer = ProcessId::new(ROLE, *sibling.as_bytes()).map_err(to_unavailable)?;
+        let channel = self.connections.to_process(address, &peer).map_err(to_unavailable)?;
         let mut client =
             SiblingServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let mut left = chunks;
-        while !left.is_empty() {
-            let chunk_ids = left.iter().map(|id| Bytes::copy_from_slice(id.as_bytes())).collect();
+        let mut remaining = chunks;
+        while !remaining.is_empty() {
+            let chunk_ids = remaining.iter().map(|id| Bytes::copy_from_slice(id.as_bytes())).collect();
             let request = wire::PullChunksRequest { chunk_ids, grant: Bytes::new() };
             let response = catch_decode_panic(client.pull_chunks(request)).await?.into_inner();
             // Empty entries after the last returned chunk may only mean that the response was full.
             let Some(last) = response.chunks.iter().rposition(|bytes| !bytes.is_empty()) else {
-                pulled.absent.extend(left);
+                pulled.absent.extend(remaining);
                 break;
             };
-            let (asked, rest) = left.split_at(left.len().min(last + 1));
-            left = rest;
-            let absent = asked.iter().zip(&response.chunks).filter(|(_, bytes)| bytes.is_empty());
+            let (requested, rest) = remaining.split_at(remaining.len().min(last + 1));
+            remaining = rest;
+            let absent = requested.iter().zip(&response.chunks).filter(|(_, bytes)| bytes.is_empty());
             pulled.absent.extend(absent.map(|(chunk, _)| *chunk));
-            pulled.verified += self.store_fetched(sibling, asked, response.chunks).await?;
+            pulled.verified += self.store_fetched(sibling, requested, response.chunks).await?;
         }
         Ok(pulled)
     }
@@ -356,11 +356,11 @@ impl<D: Disk> RepairWorker<D> {
     async fn store_fetched(
         &self,
         sibling: NodeId,
-        asked: &[ChunkId],
+        requested: &[ChunkId],
         received: Vec<Bytes>,
     ) -> Result<u64, Failure> {
         let mut valid = Vec::new();
-        for (id, bytes) in asked.iter().zip(received) {
+        for (id, bytes) in requested.iter().zip(received) {
             if bytes.is_empty() {
                 continue;
             }
@@ -433,7 +433,7 @@ fn is_reachable_sibling(
     *other != node && siblings.get(other).is_some_and(|it| it.reachable)
 }
 
-fn unusable(error: impl std::fmt::Display) -> Failure {
+fn to_unavailable(error: impl std::fmt::Display) -> Failure {
     Failure::Call(Status::unavailable(error.to_string()))
 }
 

@@ -245,21 +245,21 @@ impl Node {
         }
         let load = |auth| LiveTls::load(config.tls.clone(), auth).map_err(Error::Tls);
         let (tls, client_tls) = (load(ClientAuth::Required)?, load(ClientAuth::None)?);
-        let watch = Observer::start(ObserverOptions {
+        let observer = Observer::start(ObserverOptions {
             methods: coffer_proto::methods(),
             reasons: Reason::COUNTED,
             audit_log: config.audit_log.as_deref(),
             collect: Collect::Refusals,
             ..ObserverOptions::new(ROLE)
         })?;
-        let stats = ServerStats::shown_in(&watch.metrics()).map_err(ObserverError::from)?;
+        let stats = ServerStats::shown_in(&observer.metrics()).map_err(ObserverError::from)?;
         let volume = Some(config.data_dir.clone());
-        let process = StatusMonitor::new(&watch.metrics(), Arc::clone(&tls), volume)
+        let process = StatusMonitor::new(&observer.metrics(), Arc::clone(&tls), volume)
             .map_err(ObserverError::from)?;
-        let callers = Callers::both(&watch.metrics()).map_err(ObserverError::from)?;
-        let gauges = Gauges::new(&watch.metrics()).map_err(ObserverError::from)?;
-        let meters = Meters::new(&watch.metrics()).map_err(ObserverError::from)?;
-        let compaction = compact::Meters::new(&watch.metrics()).map_err(ObserverError::from)?;
+        let callers = Callers::both(&observer.metrics()).map_err(ObserverError::from)?;
+        let gauges = Gauges::new(&observer.metrics()).map_err(ObserverError::from)?;
+        let meters = Meters::new(&observer.metrics()).map_err(ObserverError::from)?;
+        let compaction = compact::Meters::new(&observer.metrics()).map_err(ObserverError::from)?;
 
         let disk = SegmentDir::open(&config.data_dir.join("segments"))
             .map_err(|error| Error::Store(error.to_string()))?;
@@ -289,7 +289,7 @@ impl Node {
             identity,
             tls,
             client_tls,
-            watch,
+            watch: observer,
             stats,
             process,
             callers,
@@ -317,7 +317,7 @@ impl Node {
             identity,
             tls,
             client_tls,
-            watch,
+            watch: observer,
             stats,
             process,
             callers,
@@ -333,7 +333,7 @@ impl Node {
         let clock = Arc::new(LogClock::new(as_ms(config.hold)));
         let sessions = Arc::new(Sessions::default());
         let caught_up = Arc::new(CaughtUp::default());
-        let health = Health::new().await.with_metrics(watch.metrics());
+        let health = Health::new().await.with_metrics(observer.metrics());
         let (listen, health_listen, totals) = (config.listen, config.health_listen, store.totals());
         let schedule = Schedule {
             compare_every: config.compare_every,
@@ -368,7 +368,7 @@ impl Node {
                 caught_up,
                 process,
                 config,
-                audit: Some(watch.audit()),
+                audit: Some(observer.audit()),
             },
             &tls,
         );
@@ -385,7 +385,7 @@ impl Node {
         };
         tasks.spawn("ask for revocations", revocations.run(tasks.clone()));
         let members = Members::new(Arc::clone(&cluster), &tls);
-        tasks.spawn("audit events", deliver_events(watch.outbox(), members, tasks.clone()));
+        tasks.spawn("audit events", deliver_events(observer.outbox(), members, tasks.clone()));
         // Maintenance runs on background threads, which yield to requests.
         let background = Background::start("background")
             .map_err(|error| Error::Store(format!("cannot start threads: {error}")))?;
@@ -429,13 +429,13 @@ impl Node {
         let Listeners { processes, clients } = listeners;
         let serve_processes = GrpcServer::new(tls, drained(ServerLimits::standard()))
             .with_stats(Arc::clone(&stats))
-            .serve(processes, watch.layer(routes), tasks.token());
+            .serve(processes, observer.layer(routes), tasks.token());
         let serve_clients = async {
             let Some(listener) = clients else { return Ok(()) };
             tracing::info!(address = ?listener.local_addr().ok(), "clients are served directly");
             GrpcServer::new(client_tls, drained(client_limits()))
                 .with_stats(stats)
-                .serve(listener, watch.layer(client_routes), tasks.token())
+                .serve(listener, observer.layer(client_routes), tasks.token())
                 .await
         };
         // If one server fails, stop the other too.

@@ -34,9 +34,9 @@ const LEASES_PER_STEP: usize = 1024;
 /// Further ones are repaired in every pass, which is harmless.
 const GAPS_KNOWN_MAX: usize = 4096;
 /// Maximum sleep, because the clock may change and new chunks may arrive.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+const SLEEP_MAX: Duration = Duration::from_secs(60);
 /// Backoff after a disk or index error.
-const FAILURE_PAUSE: Duration = Duration::from_secs(60);
+const FAILURE_BACKOFF: Duration = Duration::from_secs(60);
 /// The interval and maximum number of waits for foreground I/O. A disk that is always busy is still scrubbed at one
 /// shard per second.
 const YIELD_PAUSE: Duration = Duration::from_millis(20);
@@ -57,9 +57,9 @@ impl Pace {
 
     /// The delay before scrubbing `next`. The pass has run for `elapsed`, and the last read, of `last_read_bytes`,
     /// started `since_last_read` ago.
-    fn pause(&self, next: &ShardKey, elapsed: Duration, read: u64, since: Duration) -> Duration {
+    fn pause(&self, next: &ShardKey, elapsed: Duration, last_read_bytes: u64, since_last_read: Duration) -> Duration {
         let due = part_of(self.pass, id_position(next));
-        due.saturating_sub(elapsed).max(self.time_for(read).saturating_sub(since))
+        due.saturating_sub(elapsed).max(self.time_for(last_read_bytes).saturating_sub(since_last_read))
     }
 
     /// The minimum time that reading `bytes` takes under the rate limit.
@@ -162,7 +162,7 @@ impl<D: Disk> Scrubber<D> {
         loop {
             if let Err(error) = self.step(clock).await {
                 tracing::warn!(%error, "scrubbing failed; will retry");
-                sleep(FAILURE_PAUSE).await;
+                sleep(FAILURE_BACKOFF).await;
             }
         }
     }
@@ -179,8 +179,8 @@ impl<D: Disk> Scrubber<D> {
                 self.records_checked = true;
                 self.set_completed(now_unix_ms());
             }
-            let left = self.pace.pass.saturating_sub(self.elapsed());
-            sleep(left.min(PAUSE_MAX)).await;
+            let remaining = self.pace.pass.saturating_sub(self.elapsed());
+            sleep(remaining.min(SLEEP_MAX)).await;
             if self.elapsed() >= self.pace.pass {
                 self.pass = ScrubPass { began_unix_ms: now_unix_ms(), after: None };
                 self.records_checked = false;
@@ -192,21 +192,21 @@ impl<D: Disk> Scrubber<D> {
             return Ok(());
         }
         for shard in shards {
-            let LastRead { bytes, at } = self.last;
+            let LastRead { bytes, at: read_start } = self.last;
             let elapsed = self.elapsed();
-            let pause = self.pace.pause(&shard, elapsed, bytes, at.elapsed());
-            sleep(pause.min(PAUSE_MAX)).await;
-            if pause > PAUSE_MAX {
+            let pause = self.pace.pause(&shard, elapsed, bytes, read_start.elapsed());
+            sleep(pause.min(SLEEP_MAX)).await;
+            if pause > SLEEP_MAX {
                 break;
             }
             yield_to_callers(&self.store).await;
-            let at = Instant::now();
+            let read_start = Instant::now();
             let store = self.store.clone();
             let read = run_blocking(move || store.scrub(&shard)).await?;
             // Advance even if the read failed.
             self.pass.after = Some(shard);
             let bytes = read?;
-            self.last = LastRead { bytes, at };
+            self.last = LastRead { bytes, at: read_start };
             self.meters.read.iter().for_each(|it| it.inc_by(bytes));
             self.update_position_gauge();
         }

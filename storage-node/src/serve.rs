@@ -31,7 +31,7 @@ use crate::store::{Store, StoreError, run_blocking};
 use coffer_tickets::{Audience, Authorizer, Sessions};
 
 /// Limit on bytes being read from disk concurrently.
-const READ_BYTES: usize = 48 << 20;
+const CONCURRENT_READ_BYTES_MAX: usize = 48 << 20;
 
 /// Bytes charged against the in-flight limit for each renewed receipt.
 const RENEWAL_BYTES: usize = 512;
@@ -43,7 +43,7 @@ pub(crate) struct ServiceState<D: Disk> {
     pub(crate) clock: Arc<LogClock>,
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) node: NodeId,
-    reading: Arc<Semaphore>,
+    read_permits: Arc<Semaphore>,
 }
 
 impl<D: Disk> ServiceState<D> {
@@ -54,11 +54,11 @@ impl<D: Disk> ServiceState<D> {
         sessions: Arc<Sessions>,
         node: NodeId,
     ) -> Self {
-        let reading = Arc::new(Semaphore::new(READ_BYTES));
+        let read_permits = Arc::new(Semaphore::new(CONCURRENT_READ_BYTES_MAX));
         let audience = Audience { cluster: *cluster.id(), proofs: *cluster.id() };
         let (keys, present) = (Arc::clone(&cluster), Arc::clone(&clock));
         let authorizer = Authorizer::new(audience, keys, sessions, move || present.present());
-        Self { store, authorizer, clock, cluster, node, reading }
+        Self { store, authorizer, clock, cluster, node, read_permits }
     }
 
     /// Fails if the members do not recognise this node.
@@ -113,7 +113,7 @@ impl<D: Disk> ServiceState<D> {
     async fn read_all(&self, ids: Vec<ChunkId>) -> Result<Vec<Bytes>, Status> {
         let max = ids.len().saturating_mul(SEALED_BYTES_MAX).min(CHUNK_BYTES_PER_CALL);
         let permits = u32::try_from(max.max(1)).unwrap_or(u32::MAX);
-        let permit = Arc::clone(&self.reading).acquire_many_owned(permits).await;
+        let permit = Arc::clone(&self.read_permits).acquire_many_owned(permits).await;
         let permit = permit.map_err(|_| Status::unavailable("stopping"))?;
         let store = self.store.clone();
         let read = run_blocking(move || {

@@ -30,19 +30,19 @@ mod world;
 
 thread_local! {
     /// The start time of the simulation on this thread, if one is running.
-    static BEGAN: RefCell<Option<Instant>> = const { RefCell::new(None) };
+    static START_TIME: RefCell<Option<Instant>> = const { RefCell::new(None) };
     /// The node that is being started.
     static STARTING: RefCell<Option<Origin>> = const { RefCell::new(None) };
 }
 
 /// Whether a simulation runs on this thread.
 pub(crate) fn is_running() -> bool {
-    BEGAN.with_borrow(Option::is_some)
+    START_TIME.with_borrow(Option::is_some)
 }
 
 /// The simulated wall clock, if a simulation is running.
 pub(crate) fn unix_ms() -> Option<u64> {
-    let began = BEGAN.with_borrow(|began| *began)?;
+    let began = START_TIME.with_borrow(|began| *began)?;
     Some(START.unix_ms() + u64::try_from(began.elapsed().as_millis()).ok()?)
 }
 
@@ -77,12 +77,12 @@ impl Origin {
     }
 
     /// The channel to the host at `address`.
-    pub(crate) fn channel(&self, address: &str, limit: Duration) -> Channel {
+    pub(crate) fn channel(&self, address: &str, timeout: Duration) -> Channel {
         let mut channels = self.channels.lock();
         let channel = channels.entry(address.to_owned()).or_insert_with(|| {
             let link = Link::new(&self.net, self.host, self.alive.clone(), host_at(address));
             let endpoint = Endpoint::from_static("http://somebody");
-            link.channel(endpoint.connect_timeout(Duration::from_secs(1)).timeout(limit))
+            link.channel(endpoint.connect_timeout(Duration::from_secs(1)).timeout(timeout))
         });
         channel.clone()
     }

@@ -281,10 +281,10 @@ impl<D: Disk> Store<D> {
             let number = *number;
             let is_last = numbers.last() == Some(&number);
             let segment = disk.open(number)?;
-            let at = recover(&index, &segment, number, is_last, &mut totals)?;
+            let end_offset = recover(&index, &segment, number, is_last, &mut totals)?;
             let length = segment.length()?;
             segments.add(number, length);
-            end = Some(ActiveSegment { number, at, length, segment: Arc::new(segment) });
+            end = Some(ActiveSegment { number, at: end_offset, length, segment: Arc::new(segment) });
         }
         let Sizes { segment_bytes, hold_ms, capacity_bytes } = sizes;
         let shared = Arc::new(Shared {

@@ -6,13 +6,13 @@ use super::*;
 use crate::kit::{self, CLUSTER, Key, administrator, layout, next_descriptor};
 
 const NODE: NodeId = NodeId::from_bytes([1; 16]);
-const OTHER: NodeId = NodeId::from_bytes([2; 16]);
+const OTHER_NODE: NodeId = NodeId::from_bytes([2; 16]);
 
 fn first() -> Descriptor {
     let key = Key::of(1);
     let members = vec![kit::member(coffer_model::id::MemberId::from_u64(7), &key, "127.0.0.1:1")];
     let node = |id| kit::storage_node(id, coffer_model::signing::Signer::public_key(&key));
-    kit::descriptor(members, vec![node(NODE), node(OTHER)])
+    kit::descriptor(members, vec![node(NODE), node(OTHER_NODE)])
 }
 
 fn open(dir: &Path) -> Arc<Cluster> {
@@ -38,7 +38,7 @@ fn descriptors_apply_in_order_and_persist() {
     cluster.learn_descriptors(&signed[1..]).unwrap_err();
     assert_eq!(*cluster.view().descriptor, first());
     cluster.learn_descriptors(&signed[..2]).unwrap();
-    assert!(cluster.view().names(NODE) && !cluster.view().names(OTHER));
+    assert!(cluster.view().names(NODE) && !cluster.view().names(OTHER_NODE));
     drop(cluster);
     let cluster = open(dir.path());
     assert_eq!(*cluster.view().descriptor, following[1].0);
@@ -97,18 +97,18 @@ fn unretired_layouts_assign_chunks() {
     let chunk = ChunkId::from_bytes([7; 32]);
     let assigns = |node| cluster.view().assigns(node, &chunk);
     assert!(!assigns(NODE), "no layout is known");
-    let (old, new) = (layout(4, &[NODE]), layout(5, &[OTHER]));
+    let (old, new) = (layout(4, &[NODE]), layout(5, &[OTHER_NODE]));
     cluster.learn_layouts(&sign(&old), &[]).unwrap();
-    assert!(assigns(NODE) && !assigns(OTHER));
+    assert!(assigns(NODE) && !assigns(OTHER_NODE));
     cluster.learn_layouts(&sign(&new), &[sign(&old)]).unwrap();
-    assert!(assigns(NODE) && assigns(OTHER));
+    assert!(assigns(NODE) && assigns(OTHER_NODE));
     assert_eq!(cluster.view().layout_version(), 5);
     cluster.learn_layouts(&sign(&new), &[]).unwrap();
-    assert!(!assigns(NODE) && assigns(OTHER));
+    assert!(!assigns(NODE) && assigns(OTHER_NODE));
     // Stale reports are ignored.
     cluster.learn_layouts(&sign(&new), &[sign(&old)]).unwrap();
     cluster.learn_layouts(&sign(&old), &[]).unwrap();
-    assert!(!assigns(NODE) && assigns(OTHER));
+    assert!(!assigns(NODE) && assigns(OTHER_NODE));
 }
 
 /// Layouts must be signed by a current administrator, and previous layouts must have lower versions.
@@ -116,7 +116,7 @@ fn unretired_layouts_assign_chunks() {
 fn forged_layout_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = open(dir.path());
-    let (old, new) = (layout(4, &[NODE]), layout(5, &[OTHER]));
+    let (old, new) = (layout(4, &[NODE]), layout(5, &[OTHER_NODE]));
     let forged = |layout: &Layout| Bytes::from(layout.sign(&CLUSTER, &Key::of(0xbb)));
     cluster.learn_layouts(&forged(&new), &[]).unwrap_err();
     assert!(cluster.view().layout().is_none());

@@ -101,11 +101,11 @@ fn check_space_is_reclaimed<D: Disk>(disk: impl Fn() -> D) {
         opened.put(batch, START.plus_ms(hours * HOUR)).unwrap();
     }
     let before = disk().segments().unwrap().len();
-    let (kept, gone): (Vec<_>, Vec<_>) =
+    let (kept, deleted): (Vec<_>, Vec<_>) =
         (0..).zip(chunks.clone()).partition::<Vec<(u64, _)>, _>(|(at, _)| at % 5 == 0);
-    let [kept, gone] =
-        [kept, gone].map(|batch| batch.into_iter().map(|it| it.1).collect::<Vec<_>>());
-    delete(&opened, &gone).unwrap();
+    let [kept, deleted] =
+        [kept, deleted].map(|batch| batch.into_iter().map(|it| it.1).collect::<Vec<_>>());
+    delete(&opened, &deleted).unwrap();
     let leased: Vec<LogTime> = kept.iter().map(|chunk| keep_until(&opened, chunk)).collect();
     assert_eq!(opened.store.totals().bytes, 12 * 2000);
     assert!(compact(&opened).unwrap() >= before as u64 - 1);
@@ -124,9 +124,9 @@ fn check_space_is_reclaimed<D: Disk>(disk: impl Fn() -> D) {
         assert!(opened.store.totals().shards >= 12);
         let found: Vec<LogTime> = kept.iter().map(|chunk| keep_until(&opened, chunk)).collect();
         assert_eq!(found, leased, "the index is lost: {index_lost}");
-        opened.put(&gone, START).unwrap();
+        opened.put(&deleted, START).unwrap();
         opened.assert_has(&chunks);
-        delete(&opened, &gone).unwrap();
+        delete(&opened, &deleted).unwrap();
         opened.close();
     }
 }
@@ -172,20 +172,20 @@ impl Fixture {
 fn lease_survives_segment_removal() {
     let fixture = Fixture::new();
     let opened = fixture.open();
-    let stays: Vec<_> = (0..7).map(|at| chunk(at, 2000)).collect();
-    let goes: Vec<_> = (10..17).map(|at| chunk(at, 2000)).collect();
-    opened.put(&stays, START).unwrap();
+    let kept: Vec<_> = (0..7).map(|at| chunk(at, 2000)).collect();
+    let deleted: Vec<_> = (10..17).map(|at| chunk(at, 2000)).collect();
+    opened.put(&kept, START).unwrap();
     let mut renewed = Vec::new();
-    for (hours, batch) in (2..).zip([&stays[..2], &stays[2..4]]) {
+    for (hours, batch) in (2..).zip([&kept[..2], &kept[2..4]]) {
         // The renewal lands in the segment to be removed, among garbage.
-        opened.put(&goes[renewed.len()..renewed.len() + 2], START).unwrap();
+        opened.put(&deleted[renewed.len()..renewed.len() + 2], START).unwrap();
         opened.extend(&ids(batch), START.plus_ms(hours * HOUR)).unwrap();
         renewed.extend(batch.iter().map(|chunk| (chunk, START.plus_ms(hours * HOUR))));
     }
-    opened.put(&goes[4..], START).unwrap();
+    opened.put(&deleted[4..], START).unwrap();
     opened.put(&(20..24).map(|at| chunk(at, 2000)).collect::<Vec<_>>(), START).unwrap();
     assert_eq!(fixture.segments(), [0, 1, 2]);
-    delete(&opened, &goes).unwrap();
+    delete(&opened, &deleted).unwrap();
     assert_eq!(compact(&opened).unwrap(), 1);
     assert_eq!(fixture.segments(), [0, 2]);
     opened.close();
@@ -194,7 +194,7 @@ fn lease_survives_segment_removal() {
     for (chunk, until) in renewed {
         assert_eq!(keep_until(&opened, chunk), until);
     }
-    assert_eq!(keep_until(&opened, &stays[5]), START);
+    assert_eq!(keep_until(&opened, &kept[5]), START);
     opened.close();
 }
 

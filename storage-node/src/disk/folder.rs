@@ -21,11 +21,11 @@ use rustix::io::{Errno, retry_on_intr};
 use super::{Disk, DiskSpace, Segment, open_file_budget};
 
 /// The temporary name of a segment being created. A crash can leave the file behind.
-const UNFINISHED: &str = "unfinished";
+const UNFINISHED_FILE: &str = "unfinished";
 /// The file that holds the space reserved for compaction. It is empty while compaction uses that space.
-const RESERVE: &str = "reserve";
+const RESERVE_FILE: &str = "reserve";
 /// Maximum damaged files kept per segment number. Each uses space until an operator removes it.
-const ASIDE_MAX: u32 = 16;
+const DAMAGED_COPIES_MAX: u32 = 16;
 /// Maximum cached open segments. Others are opened per read, which is cheap compared with the read.
 const OPEN_SEGMENTS_MAX: usize = 512;
 /// File descriptors that must be available before a write: for a segment and for the index.
@@ -59,7 +59,7 @@ impl SegmentDir {
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         create_private_dir(path)?;
         // An unfinished segment left by a crash holds no data and may occupy the last free space.
-        match std::fs::remove_file(path.join(UNFINISHED)) {
+        match std::fs::remove_file(path.join(UNFINISHED_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             other => other?,
         }
@@ -134,7 +134,7 @@ impl Disk for SegmentDir {
     }
 
     fn create(&self, number: u64, bytes: u64, header: &[u8]) -> io::Result<File> {
-        let (unfinished, path) = (self.path.join(UNFINISHED), self.path(number));
+        let (unfinished, path) = (self.path.join(UNFINISHED_FILE), self.path(number));
         if path.try_exists()? {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
@@ -154,7 +154,7 @@ impl Disk for SegmentDir {
 
     fn space(&self) -> io::Result<DiskSpace> {
         let volume = statvfs(&self.path)?;
-        let reserve = match std::fs::metadata(self.path.join(RESERVE)) {
+        let reserve = match std::fs::metadata(self.path.join(RESERVE_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             other => Some(other?),
         };
@@ -170,12 +170,12 @@ impl Disk for SegmentDir {
     }
 
     fn reserve(&self, bytes: u64) -> io::Result<()> {
-        allocate(&self.path.join(RESERVE), bytes).map(drop)
+        allocate(&self.path.join(RESERVE_FILE), bytes).map(drop)
     }
 
     fn lend_reserve(&self) -> io::Result<()> {
-        let reserve = self.path.join(RESERVE);
-        match std::fs::rename(&reserve, self.path.join(UNFINISHED)) {
+        let reserve = self.path.join(RESERVE_FILE);
+        match std::fs::rename(&reserve, self.path.join(UNFINISHED_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             other => other?,
         }
@@ -197,10 +197,10 @@ impl Disk for SegmentDir {
     }
 
     fn set_aside(&self, number: u64) -> io::Result<()> {
-        for copy in 0..ASIDE_MAX {
-            let aside = self.path.join(format!("{number:016}.damaged-{copy}"));
-            if !aside.try_exists()? {
-                std::fs::rename(self.path(number), aside)?;
+        for copy in 0..DAMAGED_COPIES_MAX {
+            let damaged_path = self.path.join(format!("{number:016}.damaged-{copy}"));
+            if !damaged_path.try_exists()? {
+                std::fs::rename(self.path(number), damaged_path)?;
                 return self.directory.sync_all();
             }
         }

@@ -9,16 +9,16 @@
 pub(crate) const SPARE_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 64 << 20 };
 /// Space that compaction leaves free when there is no reserve: on a small volume, on one filled by an earlier release,
 /// or when other processes took the space.
-const SPARE_BYTES_LEAST: u64 = SPARE_BYTES / 2;
+const SPARE_BYTES_MIN: u64 = SPARE_BYTES / 2;
 /// The reserve is one segment, the most that compaction rewrites before it frees one. On a small volume it is capped at
 /// the space beyond the first segment divided by this.
-const RESERVE_PART: u64 = 8;
+const RESERVE_DIVISOR: u64 = 8;
 /// Space is scarce when fewer than this many segments fit. The reserve is created only then.
 const SCARCE_SEGMENTS: u64 = 16;
 /// The reported capacity changes in steps of the volume size divided by this, because each change is replicated.
 const CAPACITY_STEPS: u64 = 128;
 /// Record headers and the unusable tail take up a segment's size divided by this.
-const OVERHEAD_PART: u64 = 32;
+const OVERHEAD_DIVISOR: u64 = 32;
 
 /// A measurement of a volume's space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ impl DiskSpace {
     /// The target size of the reserve.
     pub(crate) fn reserve_wanted(&self, segment_bytes: u64) -> u64 {
         let remaining = self.volume_bytes.saturating_sub(SPARE_BYTES + segment_bytes);
-        segment_bytes.min(remaining / RESERVE_PART)
+        segment_bytes.min(remaining / RESERVE_DIVISOR)
     }
 
     fn reserve_shortfall(&self, segment_bytes: u64) -> u64 {
@@ -50,7 +50,7 @@ impl DiskSpace {
         let shortfall = self.reserve_shortfall(segment_bytes);
         let is_lent = self.is_lent(segment_bytes);
         // Refilling a lent reserve takes priority, because compaction needs it to free space.
-        let spare_bytes = if is_lent { SPARE_BYTES_LEAST } else { SPARE_BYTES };
+        let spare_bytes = if is_lent { SPARE_BYTES_MIN } else { SPARE_BYTES };
         let is_due = shortfall > 0 && (is_lent || self.is_scarce(segment_bytes));
         is_due && self.free_bytes >= shortfall.saturating_add(spare_bytes)
     }
@@ -68,7 +68,7 @@ impl DiskSpace {
 
     /// Bytes available to new segments for compaction.
     pub(crate) fn for_compaction(&self) -> u64 {
-        let free = self.free_bytes.saturating_sub(SPARE_BYTES_LEAST);
+        let free = self.free_bytes.saturating_sub(SPARE_BYTES_MIN);
         free.saturating_add(self.reserve_bytes.unwrap_or(0))
     }
 
@@ -78,14 +78,14 @@ impl DiskSpace {
         &self,
         segments_bytes: u64,
         segment_bytes: u64,
-        offered: Option<u64>,
+        last_reported: Option<u64>,
     ) -> u64 {
-        let all = segments_bytes.saturating_add(self.for_chunks(segment_bytes));
-        let usable = all - all / OVERHEAD_PART;
+        let total_bytes = segments_bytes.saturating_add(self.for_chunks(segment_bytes));
+        let usable = total_bytes - total_bytes / OVERHEAD_DIVISOR;
         let step = (self.volume_bytes / CAPACITY_STEPS).max(1);
         let usable = usable - usable % step;
-        match offered {
-            Some(offered) if usable >= offered && usable - offered < 2 * step => offered,
+        match last_reported {
+            Some(last_reported) if usable >= last_reported && usable - last_reported < 2 * step => last_reported,
             _ => usable,
         }
     }
@@ -148,7 +148,7 @@ mod tests {
         ] {
             let space = space(1000, free, reserve);
             assert_eq!(space.for_chunks(SEGMENT), chunks * SEGMENT, "{space:?}");
-            let least = if free > 0 { SPARE_BYTES_LEAST } else { 0 };
+            let least = if free > 0 { SPARE_BYTES_MIN } else { 0 };
             assert_eq!(space.for_compaction(), compaction * SEGMENT - least, "{space:?}");
         }
     }
@@ -169,11 +169,11 @@ mod tests {
         let half = volume(6400 * MIB, segment).reported_capacity(6400 * MIB, segment, Some(empty));
         assert_eq!(half, empty);
         // Other processes use space: the capacity drops at once and recovers with hysteresis.
-        let less = volume(6250 * MIB, segment).reported_capacity(6400 * MIB, segment, Some(empty));
-        assert!(less < empty);
-        let back = volume(6400 * MIB, segment).reported_capacity(6400 * MIB, segment, Some(less));
-        assert!(back == less || back >= less + 2 * step, "{back} after {less}");
-        let more = volume(9000 * MIB, segment).reported_capacity(6400 * MIB, segment, Some(less));
-        assert!(more > less + 2 * step);
+        let reduced = volume(6250 * MIB, segment).reported_capacity(6400 * MIB, segment, Some(empty));
+        assert!(reduced < empty);
+        let recovered = volume(6400 * MIB, segment).reported_capacity(6400 * MIB, segment, Some(reduced));
+        assert!(recovered == reduced || recovered >= reduced + 2 * step, "{recovered} after {reduced}");
+        let grown = volume(9000 * MIB, segment).reported_capacity(6400 * MIB, segment, Some(reduced));
+        assert!(grown > reduced + 2 * step);
     }
 }

@@ -10,24 +10,24 @@ fn mark(sequence: u64, leaf: u8) -> Mark {
 
 #[test]
 fn only_diverged_log_is_flagged() {
-    let own = mark(20, 1);
+    let node_mark = mark(20, 1);
     for (case, known, newest, other_log, expected) in [
-        ("the first answer", None, Some(own), false, MarkStatus::Confirms(own)),
+        ("the first answer", None, Some(node_mark), false, MarkStatus::Confirms(node_mark)),
         ("the first answer, of a former release", None, None, false, MarkStatus::Nothing),
-        ("a former release", Some(own), None, false, MarkStatus::Nothing),
-        ("nothing new", Some(own), Some(own), false, MarkStatus::Confirms(own)),
-        ("a longer log", Some(own), Some(mark(30, 2)), false, MarkStatus::Confirms(mark(30, 2))),
-        ("a member that is behind", Some(own), Some(mark(19, 3)), false, MarkStatus::Nothing),
+        ("a former release", Some(node_mark), None, false, MarkStatus::Nothing),
+        ("nothing new", Some(node_mark), Some(node_mark), false, MarkStatus::Confirms(node_mark)),
+        ("a longer log", Some(node_mark), Some(mark(30, 2)), false, MarkStatus::Confirms(mark(30, 2))),
+        ("a member that is behind", Some(node_mark), Some(mark(19, 3)), false, MarkStatus::Nothing),
         (
             "one that is behind, and says so",
-            Some(own),
+            Some(node_mark),
             Some(mark(19, 3)),
             true,
             MarkStatus::IsShorter,
         ),
-        ("an empty log", Some(own), None, true, MarkStatus::IsShorter),
-        ("another log", Some(own), Some(mark(30, 2)), true, MarkStatus::Denies),
-        ("another entry there", Some(own), Some(mark(20, 2)), false, MarkStatus::Denies),
+        ("an empty log", Some(node_mark), None, true, MarkStatus::IsShorter),
+        ("another log", Some(node_mark), Some(mark(30, 2)), true, MarkStatus::Denies),
+        ("another entry there", Some(node_mark), Some(mark(20, 2)), false, MarkStatus::Denies),
     ] {
         assert_eq!(check_mark(known, newest, other_log), expected, "{case}");
     }
@@ -58,7 +58,7 @@ async fn shorter_log_alerts_only_if_persistent() {
     assert!(history.may_delete());
 
     history.learn(&report_response(mark(3, 2), true), store).await.unwrap();
-    tokio::time::advance(BEHIND_MAX).await;
+    tokio::time::advance(MEMBER_LAG_MAX).await;
     history.learn(&report_response(mark(4, 2), true), store).await.unwrap();
     assert_eq!((history.may_delete(), history.has_diverged()), (false, true));
     let epoch = history.epoch();

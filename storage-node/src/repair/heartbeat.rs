@@ -21,7 +21,7 @@ use crate::disk::Disk;
 use crate::gc::GracePeriod;
 
 /// Cap on the reported counts of missing and surplus chunks.
-const COUNTED_MAX: usize = 1_000_000;
+const REPORTED_COUNT_MAX: usize = 1_000_000;
 
 /// Store metrics, updated with each report.
 pub(crate) struct Gauges {
@@ -102,11 +102,11 @@ impl<D: Disk> RepairWorker<D> {
         let number = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
         let Parts { store, gauges, config, cluster, history, process, .. } = &self.parts;
         let totals = store.totals();
-        let missing = store.index().count_missing(COUNTED_MAX);
-        let surplus = store.index().count_surplus(COUNTED_MAX);
-        let keep = GracePeriod::now(config.keep_purged, cluster, self.parts.node, store);
+        let missing = store.index().count_missing(REPORTED_COUNT_MAX);
+        let surplus = store.index().count_surplus(REPORTED_COUNT_MAX);
+        let grace_period = GracePeriod::now(config.keep_purged, cluster, self.parts.node, store);
         let (surplus_bytes, surplus_held_until_ms) =
-            store.index().measure_surplus(surplus, |chunk| keep.ms_of(chunk)).unwrap_or_default();
+            store.index().measure_surplus(surplus, |chunk| grace_period.ms_of(chunk)).unwrap_or_default();
         // Keep entries whose lookup fails; the next report checks again.
         self.lost.retain(|chunk| store.index().is_missing(chunk).unwrap_or(true));
         let others = self.siblings.keys().copied().filter(|other| *other != self.parts.node);
@@ -167,16 +167,16 @@ impl<D: Disk> RepairWorker<D> {
                 .collect(),
         };
         // Collect these hints from every member's error, since only the last error is returned.
-        let (later, restored_descriptor) = (AtomicU64::new(0), AtomicU64::new(u64::MAX));
+        let (newer_number, restored_descriptor) = (AtomicU64::new(0), AtomicU64::new(u64::MAX));
         let response = self
             .members
             .ask(|mut member| {
-                let (request, later, restored_descriptor) =
-                    (request.clone(), &later, &restored_descriptor);
+                let (request, newer_number, restored_descriptor) =
+                    (request.clone(), &newer_number, &restored_descriptor);
                 async move {
                     let response = member.report_node(request).await;
                     response.map(tonic::Response::into_inner).inspect_err(|error| {
-                        later.fetch_max(later_report(error).unwrap_or(0), Ordering::Relaxed);
+                        newer_number.fetch_max(newer_report_number(error).unwrap_or(0), Ordering::Relaxed);
                         restored_descriptor.fetch_min(
                             number_in(error, Reason::Restored).unwrap_or(u64::MAX),
                             Ordering::Relaxed,
@@ -185,7 +185,7 @@ impl<D: Disk> RepairWorker<D> {
                 }
             })
             .await;
-        self.reported = self.reported.max(later.into_inner());
+        self.reported = self.reported.max(newer_number.into_inner());
         self.restored_descriptor =
             Some(restored_descriptor.into_inner()).filter(|number| *number < u64::MAX);
         let response = response?;
@@ -241,7 +241,7 @@ fn status_to_proto(status: ProcessStatus) -> wire::ProcessStatus {
 
 /// The newer report number in a `STALE_REPORT` error. Values in the upper half of the range are ignored, so that a
 /// member cannot exhaust the numbers.
-fn later_report(error: &Status) -> Option<u64> {
+fn newer_report_number(error: &Status) -> Option<u64> {
     number_in(error, Reason::StaleReport).filter(|number| *number < u64::MAX / 2)
 }
 

@@ -55,8 +55,8 @@ pub(super) fn choose_source(
                 holders.push(holder);
             }
         }
-        let own = &mut holders[begin..];
-        own.rotate_left(spread.checked_rem(own.len()).unwrap_or(0));
+        let layout_holders = &mut holders[begin..];
+        layout_holders.rotate_left(spread.checked_rem(layout_holders.len()).unwrap_or(0));
     }
     let mut others = siblings.keys().copied().collect::<Vec<NodeId>>();
     others.retain(|other| is_reachable_sibling(node, siblings, other) && !holders.contains(other));

@@ -47,10 +47,10 @@ use crate::clock::{HOLD_MS, now_unix_ms};
 use crate::kit::{self, Key, START, administrator, chunk, ids};
 
 /// A timeout that only a hung test reaches.
-const LONG: Duration = Duration::from_secs(60);
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const MEMBER: MemberId = MemberId::from_u64(7);
 /// The index of a node that is in the descriptor but not in the layout.
-const SPARE: usize = 3;
+const SPARE_NODE_INDEX: usize = 3;
 
 fn member() -> Key {
     Key::of(7)
@@ -246,9 +246,9 @@ impl MemberService for MemberServer {
         // Small pages exercise pagination.
         let after = feed.len().min(usize::try_from(request.after).unwrap_or(usize::MAX));
         let next = feed.len().min(after + 3);
-        let own = feed[after..next].iter().filter(|chunk| rows.contains_key(chunk));
+        let page = feed[after..next].iter().filter(|chunk| rows.contains_key(chunk));
         Ok(Response::new(wire::ReadFeedResponse {
-            rows: own.map(as_row).collect(),
+            rows: page.map(as_row).collect(),
             next: next as u64,
             more: next < feed.len(),
             log_time_ms: world.time.unix_ms(),
@@ -278,10 +278,10 @@ impl MemberService for MemberServer {
         let after = ChunkId::try_from(request.after_chunk.as_ref()).ok();
         let remaining = rows.keys().filter(|chunk| after.is_none_or(|after| **chunk > after));
         // Small pages exercise pagination.
-        let own: Vec<ChunkId> = remaining.take(3).copied().collect();
-        let last = own.get(2).map(|last| Bytes::copy_from_slice(last.as_bytes()));
+        let page: Vec<ChunkId> = remaining.take(3).copied().collect();
+        let last = page.get(2).map(|last| Bytes::copy_from_slice(last.as_bytes()));
         Ok(Response::new(wire::ReadRowsResponse {
-            rows: own.iter().map(as_row).collect(),
+            rows: page.iter().map(as_row).collect(),
             next_chunk: last.unwrap_or_default(),
             log_time_ms: world.time.unix_ms(),
             feed_position: self.0.feed().len() as u64,
@@ -465,7 +465,7 @@ struct Running {
 impl Running {
     async fn stop(self) {
         self.shutdown.request("the test wants it");
-        tokio::time::timeout(LONG, self.task).await.unwrap().unwrap().unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, self.task).await.unwrap().unwrap().unwrap();
     }
 }
 
@@ -475,8 +475,8 @@ impl Cluster {
         let ca = BuiltinCa::ephemeral().unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let volume = |at: usize| dir.path().join(format!("node-{at}"));
-        let identities: Vec<_> = (0..=SPARE).map(|at| init_node(&volume(at)).unwrap()).collect();
+        let volume = |node_index: usize| dir.path().join(format!("node-{node_index}"));
+        let identities: Vec<_> = (0..=SPARE_NODE_INDEX).map(|node_index| init_node(&volume(node_index)).unwrap()).collect();
         let descriptor = kit::descriptor(
             vec![kit::member(MEMBER, &member(), &address)],
             identities.iter().map(|(id, key)| kit::storage_node(*id, *key)).collect(),
@@ -519,8 +519,8 @@ impl Cluster {
         cluster
     }
 
-    fn volume(&self, at: usize) -> PathBuf {
-        self.dir.path().join(format!("node-{at}"))
+    fn volume(&self, node_index: usize) -> PathBuf {
+        self.dir.path().join(format!("node-{node_index}"))
     }
 
     fn files(&self, peer: &ProcessId) -> TlsFiles {
@@ -536,18 +536,18 @@ impl Cluster {
             .spawn("a server of the test", server.serve(listener, routes, self.servers.token()));
     }
 
-    fn peer(&self, at: usize) -> ProcessId {
-        ProcessId::new(ROLE, *self.nodes[at].as_bytes()).unwrap()
+    fn peer(&self, node_index: usize) -> ProcessId {
+        ProcessId::new(ROLE, *self.nodes[node_index].as_bytes()).unwrap()
     }
 
-    fn config(&self, at: usize, advertise: &str) -> Config {
+    fn config(&self, node_index: usize, advertise: &str) -> Config {
         Config {
             listen: "127.0.0.1:0".parse().unwrap(),
             advertise: advertise.to_owned(),
             clients: None,
-            data_dir: self.volume(at),
+            data_dir: self.volume(node_index),
             descriptor: self.dir.path().join("descriptor"),
-            tls: self.files(&self.peer(at)),
+            tls: self.files(&self.peer(node_index)),
             capacity_bytes: 1 << 30,
             segment_bytes: 4 << 20,
             hold: Duration::from_millis(HOLD_MS),
@@ -572,14 +572,14 @@ impl Cluster {
         }
     }
 
-    async fn start(&self, at: usize) -> Running {
-        self.start_with(at, |config| config).await
+    async fn start(&self, node_index: usize) -> Running {
+        self.start_with(node_index, |config| config).await
     }
 
-    async fn start_with(&self, at: usize, change: impl FnOnce(Config) -> Config) -> Running {
+    async fn start_with(&self, node_index: usize, change: impl FnOnce(Config) -> Config) -> Running {
         let processes = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = processes.local_addr().unwrap().to_string();
-        let mut config = change(self.config(at, &address));
+        let mut config = change(self.config(node_index, &address));
         let mut listeners = Listeners { processes, clients: None };
         if let Some(port) = &mut config.clients {
             let listener = TcpListener::bind(port.listen).await.unwrap();
@@ -588,17 +588,17 @@ impl Cluster {
         }
         let client_address = config.clients.as_ref().map(|port| port.advertise.clone());
         let node = open(config).unwrap();
-        self.members.followed.lock().remove(&self.nodes[at]);
+        self.members.followed.lock().remove(&self.nodes[node_index]);
         let shutdown = Shutdown::new();
         let stop = shutdown.clone();
         let task = tokio::spawn(async move { node.serve(listeners, &stop).await });
         let client_address = client_address.unwrap_or_default();
         let running = Running { address, client_address, shutdown, task };
         self.until(|| {
-            let known = self.members.addresses.lock().get(&self.nodes[at]).cloned();
+            let known = self.members.addresses.lock().get(&self.nodes[node_index]).cloned();
             // The node has reported and applied the response.
             known.as_ref() == Some(&running.address)
-                && self.members.followed.lock().contains(&self.nodes[at])
+                && self.members.followed.lock().contains(&self.nodes[node_index])
         })
         .await;
         running
@@ -610,7 +610,7 @@ impl Cluster {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(LONG, wait).await.unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, wait).await.unwrap();
     }
 
     fn change_descriptor(&self, change: impl FnOnce(&mut Descriptor)) {
@@ -623,20 +623,20 @@ impl Cluster {
     /// Publishes a layout that assigns every chunk to `nodes`, without retiring earlier ones.
     fn change_layout(&self, nodes: &[usize]) {
         let mut world = self.members.world();
-        let nodes: Vec<NodeId> = nodes.iter().map(|at| self.nodes[*at]).collect();
+        let nodes: Vec<NodeId> = nodes.iter().map(|node_index| self.nodes[*node_index]).collect();
         let layout = kit::layout(world.layouts[0].version() + 1, &nodes);
         world.layouts.insert(0, layout);
     }
 
-    fn report_of(&self, at: usize) -> wire::ReportNodeRequest {
+    fn report_of(&self, node_index: usize) -> wire::ReportNodeRequest {
         let reports = self.members.reports.lock();
-        reports.get(&self.nodes[at]).cloned().unwrap_or_default()
+        reports.get(&self.nodes[node_index]).cloned().unwrap_or_default()
     }
 
-    /// The stored and missing chunk counts in the last report of node `at`.
-    fn reported(&self, at: usize) -> (u64, u64) {
+    /// The stored and missing chunk counts in the last report of node `node_index`.
+    fn reported(&self, node_index: usize) -> (u64, u64) {
         let reports = self.members.reports.lock();
-        reports.get(&self.nodes[at]).map_or((0, 0), |it| (it.chunks, it.missing_chunks))
+        reports.get(&self.nodes[node_index]).map_or((0, 0), |it| (it.chunks, it.missing_chunks))
     }
 
     fn channel(&self, address: &str, peer: &ProcessId) -> Channel {
@@ -684,7 +684,7 @@ impl Cluster {
     }
 
     /// Stores chunks on a node and checks its receipts.
-    async fn put(&self, node: &Running, at: usize, chunks: &[SealedChunk<Bytes>]) {
+    async fn put(&self, node: &Running, node_index: usize, chunks: &[SealedChunk<Bytes>]) {
         let home = InodeId::from_bytes([2; 16]);
         let message = pb::PutChunksRequest {
             ticket: self.ticket(Grant::Write { home, bytes_max: 1 << 20 }),
@@ -699,7 +699,7 @@ impl Cluster {
             let receipt = Receipt::verify(&stored.receipts[0], &self.id, key).unwrap();
             assert_eq!(
                 (receipt.flush.node, receipt.held.shard.chunk),
-                (self.nodes[at], chunk.id())
+                (self.nodes[node_index], chunk.id())
             );
         }
     }
@@ -723,9 +723,9 @@ fn bytes(chunks: &[SealedChunk<Bytes>]) -> Vec<Bytes> {
     chunks.iter().map(|chunk| chunk.bytes().clone()).collect()
 }
 
-/// Flips a byte of every given chunk in the segments of node `at`.
-fn damage(cluster: &Cluster, at: usize, chunks: &[SealedChunk<Bytes>]) {
-    let path = cluster.volume(at).join("segments").join("0000000000000000.seg");
+/// Flips a byte of every given chunk in the segments of node `node_index`.
+fn damage(cluster: &Cluster, node_index: usize, chunks: &[SealedChunk<Bytes>]) {
+    let path = cluster.volume(node_index).join("segments").join("0000000000000000.seg");
     let file = std::fs::OpenOptions::new().write(true).open(&path).unwrap();
     let stored = std::fs::read(path).unwrap();
     for chunk in chunks {
@@ -767,7 +767,7 @@ async fn only_holders_may_pull_chunks() {
         // A valid certificate is not enough: the node must be in the descriptor.
         ProcessId::new(ROLE, [9; 16]).unwrap(),
         ProcessId::new("metadata", *cluster.nodes[1].as_bytes()).unwrap(),
-        cluster.peer(SPARE),
+        cluster.peer(SPARE_NODE_INDEX),
     ] {
         let rejected = pull(&stranger).await.unwrap_err();
         assert_eq!(rejected.code(), Code::PermissionDenied, "{stranger}");
@@ -801,7 +801,7 @@ async fn foreign_volume_is_rejected() {
     open(here.config(0, "")).unwrap().close();
     let rejected = async |config: Config| {
         // A node that starts by mistake would serve forever.
-        tokio::time::timeout(LONG, run(config, Shutdown::new())).await.unwrap().unwrap_err()
+        tokio::time::timeout(TEST_TIMEOUT, run(config, Shutdown::new())).await.unwrap().unwrap_err()
     };
 
     let elsewhere = Config { descriptor: there.config(0, "").descriptor, ..here.config(0, "") };
@@ -830,14 +830,14 @@ async fn corrupt_or_missing_descriptor_is_rejected() {
     let cluster = Cluster::new().await;
     let config = cluster.config(0, "");
     let good = std::fs::read(&config.descriptor).unwrap();
-    for at in 0..good.len() {
+    for offset in 0..good.len() {
         let mut bytes = good.clone();
-        bytes[at] ^= 1;
+        bytes[offset] ^= 1;
         std::fs::write(&config.descriptor, bytes).unwrap();
         let rejected = open(config.clone()).err().unwrap();
         assert!(
             matches!(rejected, Error::Malformed(_) | Error::Descriptor(_)),
-            "byte {at}: {rejected}"
+            "byte {offset}: {rejected}"
         );
     }
     std::fs::remove_file(&config.descriptor).unwrap();
@@ -848,8 +848,8 @@ async fn corrupt_or_missing_descriptor_is_rejected() {
 #[tokio::test]
 async fn bind_failure_releases_volume() {
     let cluster = Cluster::new().await;
-    let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let config = Config { listen: taken.local_addr().unwrap(), ..cluster.config(0, "") };
+    let occupied_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let config = Config { listen: occupied_listener.local_addr().unwrap(), ..cluster.config(0, "") };
     let error = run(config, Shutdown::new()).await.unwrap_err();
     assert!(matches!(error, Error::Listen { .. }), "{error}");
     open(cluster.config(0, "")).unwrap().close();
@@ -858,10 +858,10 @@ async fn bind_failure_releases_volume() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn descriptor_updates_survive_restart() {
     let cluster = Cluster::new().await;
-    let spare = cluster.nodes[SPARE];
+    let spare = cluster.nodes[SPARE_NODE_INDEX];
     let pull = async |node: &Running| {
         let mut client =
-            SiblingServiceClient::new(cluster.channel(&node.address, &cluster.peer(SPARE)));
+            SiblingServiceClient::new(cluster.channel(&node.address, &cluster.peer(SPARE_NODE_INDEX)));
         client
             .pull_chunks(wire::PullChunksRequest { grant: Bytes::new(), chunk_ids: Vec::new() })
             .await
@@ -888,7 +888,7 @@ async fn removed_node_stops_and_cannot_restart() {
     let node = cluster.start(0).await;
     let id = cluster.nodes[0];
     cluster.change_descriptor(|next| next.nodes.retain(|it| it.id != id));
-    let ended = tokio::time::timeout(LONG, node.task).await.unwrap().unwrap();
+    let ended = tokio::time::timeout(TEST_TIMEOUT, node.task).await.unwrap().unwrap();
     assert!(matches!(ended, Err(Error::NotNamed(of)) if of == id), "{ended:?}");
     let rejected = open(cluster.config(0, "")).err().unwrap();
     assert!(matches!(rejected, Error::NotNamed(of) if of == id), "{rejected}");
@@ -900,14 +900,14 @@ async fn backup_access_needs_valid_grant() {
     let (node, chunk) = (cluster.start(0).await, chunks(0..1).remove(0));
     // The node stores nothing before it knows log time.
     cluster.put(&node, 0, &chunks(1..2)).await;
-    let [own, other] = [1, 2].map(|id| ProcessId::new("gateway", [id; 16]).unwrap());
-    let client = SiblingServiceClient::new(cluster.channel(&node.address, &own));
-    let later = crate::clock::now_unix_ms() + 600_000;
+    let [caller, other_caller] = [1, 2].map(|id| ProcessId::new("gateway", [id; 16]).unwrap());
+    let client = SiblingServiceClient::new(cluster.channel(&node.address, &caller));
+    let future_ms = crate::clock::now_unix_ms() + 600_000;
     for (signer, to, expires_ms, is_valid) in [
-        (member(), &other, later, false),
-        (member(), &own, 1, false),
-        (administrator(), &own, later, false),
-        (member(), &own, later, true),
+        (member(), &other_caller, future_ms, false),
+        (member(), &caller, 1, false),
+        (administrator(), &caller, future_ms, false),
+        (member(), &caller, future_ms, true),
     ] {
         let grant = Bytes::from(encode(&BackupGrant::sign(
             &cluster.id,
@@ -954,7 +954,7 @@ async fn unrecognised_node_suspends_serving() {
     {
         cluster.members.world().unknown_nodes = unknown_nodes;
         let applied = async { while pull().await.as_deref() != expected {} };
-        tokio::time::timeout(LONG, applied).await.unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, applied).await.unwrap();
     }
     node.stop().await;
 }
@@ -1001,7 +1001,7 @@ async fn node_is_ready_after_catching_up() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(LONG, ready).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, ready).await.unwrap();
     assert_eq!(cluster.get(&second, &chunks).await, bytes(&chunks));
     first.stop().await;
     second.stop().await;
@@ -1029,7 +1029,7 @@ async fn node_is_live_while_opening_volume() {
             }
         }
     };
-    assert!(!tokio::time::timeout(LONG, alive).await.unwrap(), "it is alive, and not ready");
+    assert!(!tokio::time::timeout(TEST_TIMEOUT, alive).await.unwrap(), "it is alive, and not ready");
     let descriptor = std::fs::read(cluster.dir.path().join("descriptor")).unwrap();
     tokio::task::spawn_blocking(move || std::fs::write(pipe, descriptor)).await.unwrap().unwrap();
     opening.await.unwrap().unwrap().unwrap().close();

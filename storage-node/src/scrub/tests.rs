@@ -14,8 +14,8 @@ use crate::store::platter::Platter;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const MIB: u64 = 1 << 20;
 /// The payload length of the test chunks, and the size of their records.
-const LENGTH: usize = 928;
-const RECORD: u64 = (LENGTH + RECORD_HEADER_BYTES) as u64;
+const PAYLOAD_BYTES: usize = 928;
+const RECORD_BYTES: u64 = (PAYLOAD_BYTES + RECORD_HEADER_BYTES) as u64;
 
 fn shard(position: u32) -> ShardKey {
     let mut id = [0xff; 32];
@@ -90,7 +90,7 @@ struct Fixture {
 
 impl Fixture {
     fn new(count: u64) -> Self {
-        let mut chunks: Vec<_> = (0..count).map(|name| chunk(name, LENGTH)).collect();
+        let mut chunks: Vec<_> = (0..count).map(|name| chunk(name, PAYLOAD_BYTES)).collect();
         chunks.sort_unstable_by_key(SealedChunk::id);
         Self { platter: Platter::default(), index: tempfile::tempdir().unwrap(), chunks }
     }
@@ -101,7 +101,7 @@ impl Fixture {
 
     /// The offset of the payload of chunk `at`.
     fn payload(&self, at: u64) -> u64 {
-        SEGMENT_HEADER_BYTES + at * RECORD + RECORD_HEADER_BYTES as u64
+        SEGMENT_HEADER_BYTES + at * RECORD_BYTES + RECORD_HEADER_BYTES as u64
     }
 }
 
@@ -112,16 +112,16 @@ fn clock() -> Arc<LogClock> {
 }
 
 /// One record per second, with no pause between passes.
-const ONE_A_SECOND: Pace = Pace { pass: Duration::ZERO, bytes_per_second: RECORD };
+const ONE_RECORD_PER_SECOND: Pace = Pace { pass: Duration::ZERO, bytes_per_second: RECORD_BYTES };
 
 /// Scrubs `bytes` in paused time, and returns the position in percent.
 async fn scrub(store: &Store<Platter>, bytes: u64) -> i64 {
     let metrics = Metrics::new("storage", [], []).unwrap();
     let meters = Meters::new(&metrics).unwrap();
-    let ([read, by_previous_name], position) =
+    let ([read, alias_counter], position) =
         (meters.read.clone(), meters.position_percent.clone());
     let shutdown = Shutdown::new();
-    let scrubber = Scrubber::new(store.clone(), ONE_A_SECOND, meters).unwrap();
+    let scrubber = Scrubber::new(store.clone(), ONE_RECORD_PER_SECOND, meters).unwrap();
     let task = tokio::spawn(scrubber.run(clock(), shutdown.child()));
     let begin = Instant::now();
     while read.get() < bytes {
@@ -129,8 +129,8 @@ async fn scrub(store: &Store<Platter>, bytes: u64) -> i64 {
         sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(read.get(), bytes, "no faster than it may be");
-    assert_eq!(by_previous_name.get(), bytes);
-    assert!(begin.elapsed() >= Duration::from_secs(bytes / RECORD - 1), "{:?}", begin.elapsed());
+    assert_eq!(alias_counter.get(), bytes);
+    assert!(begin.elapsed() >= Duration::from_secs(bytes / RECORD_BYTES - 1), "{:?}", begin.elapsed());
     shutdown.request("the test wants it");
     task.await.unwrap();
     position.get()
@@ -142,7 +142,7 @@ async fn pass_resumes_after_restart() {
     let fixture = Fixture::new(40);
     let opened = fixture.open();
     opened.store.put(fixture.chunks.clone(), START).await.unwrap();
-    let position = scrub(&opened.store, 10 * RECORD).await;
+    let position = scrub(&opened.store, 10 * RECORD_BYTES).await;
     let tenth = ShardKey::replica(fixture.chunks[9].id());
     assert_eq!(opened.store.index().pass().unwrap().unwrap().after, Some(tenth));
     let id = u32::from(tenth.chunk.as_bytes()[0]);
@@ -152,13 +152,13 @@ async fn pass_resumes_after_restart() {
     fixture.platter.rot(0, fixture.payload(3));
     fixture.platter.rot(0, fixture.payload(20));
     let opened = fixture.open();
-    scrub(&opened.store, 30 * RECORD).await;
+    scrub(&opened.store, 30 * RECORD_BYTES).await;
     assert_eq!(opened.missing(), [fixture.chunks[20].id()]);
-    scrub(&opened.store, 4 * RECORD).await;
+    scrub(&opened.store, 4 * RECORD_BYTES).await;
     assert_eq!(opened.missing(), [fixture.chunks[3].id(), fixture.chunks[20].id()]);
     assert_eq!(opened.store.corrupt(), 2);
     // Quarantined chunks are not read again.
-    scrub(&opened.store, 72 * RECORD).await;
+    scrub(&opened.store, 72 * RECORD_BYTES).await;
     assert_eq!(opened.store.corrupt(), 2);
     opened.close();
 }
@@ -172,11 +172,11 @@ async fn clock_regression_does_not_stall_scrub() {
     let after = Some(ShardKey::replica(fixture.chunks[1].id()));
     opened.store.index().set_pass(&ScrubPass { began_unix_ms, after }).unwrap();
     let meters = Meters::new(&Metrics::new("storage", [], []).unwrap()).unwrap();
-    let mut scrubber = Scrubber::new(opened.store.clone(), ONE_A_SECOND, meters).unwrap();
+    let mut scrubber = Scrubber::new(opened.store.clone(), ONE_RECORD_PER_SECOND, meters).unwrap();
     assert!(scrubber.elapsed() < DAY);
     assert!(scrubber.pass.began_unix_ms <= now_unix_ms(), "it counts from now on");
     drop(scrubber);
-    scrub(&opened.store, 3 * RECORD).await;
+    scrub(&opened.store, 3 * RECORD_BYTES).await;
     opened.close();
 }
 
@@ -184,7 +184,7 @@ async fn clock_regression_does_not_stall_scrub() {
 /// in between.
 #[tokio::test(start_paused = true)]
 async fn corrupt_extension_record_is_rewritten() {
-    let later = START.plus_ms(3_600_000);
+    let extended_until = START.plus_ms(3_600_000);
     for (at, is_scrubbed) in
         (0..RECORD_HEADER_BYTES as u64).map(|at| (at, true)).chain([(9, false)])
     {
@@ -192,15 +192,15 @@ async fn corrupt_extension_record_is_rewritten() {
         let opened = fixture.open();
         opened.store.put(fixture.chunks.clone(), START).await.unwrap();
         let chunk = fixture.chunks[1].id();
-        opened.store.extend(vec![chunk], later).await.unwrap();
-        opened.store.extend(vec![fixture.chunks[2].id()], later).await.unwrap();
-        fixture.platter.rot(0, SEGMENT_HEADER_BYTES + 3 * RECORD + at);
-        let gap = SEGMENT_HEADER_BYTES + 3 * RECORD;
+        opened.store.extend(vec![chunk], extended_until).await.unwrap();
+        opened.store.extend(vec![fixture.chunks[2].id()], extended_until).await.unwrap();
+        fixture.platter.rot(0, SEGMENT_HEADER_BYTES + 3 * RECORD_BYTES + at);
+        let gap = SEGMENT_HEADER_BYTES + 3 * RECORD_BYTES;
         assert_eq!(opened.store.chain(0).unwrap().gaps, [gap], "byte {at}");
         if is_scrubbed {
             let meters = Meters::new(&Metrics::new("storage", [], []).unwrap()).unwrap();
             let damaged = meters.damaged_records.clone();
-            let mut scrubber = Scrubber::new(opened.store.clone(), ONE_A_SECOND, meters).unwrap();
+            let mut scrubber = Scrubber::new(opened.store.clone(), ONE_RECORD_PER_SECOND, meters).unwrap();
             scrubber.check_chains(&clock()).await.unwrap();
             assert_eq!(damaged.get(), 1);
             let end = opened.store.index().indexed(0).unwrap();
@@ -212,7 +212,7 @@ async fn corrupt_extension_record_is_rewritten() {
         std::fs::remove_dir_all(fixture.index.path()).unwrap();
         let opened = fixture.open();
         let row = opened.store.index().location(&ShardKey::replica(chunk)).unwrap().unwrap();
-        assert_eq!(row.keep_until, if is_scrubbed { later } else { START }, "byte {at}");
+        assert_eq!(row.keep_until, if is_scrubbed { extended_until } else { START }, "byte {at}");
         opened.close();
     }
 }
@@ -222,13 +222,13 @@ async fn pass_ends_with_record_check() {
     let fixture = Fixture::new(3);
     let opened = fixture.open();
     opened.store.put(fixture.chunks.clone(), START).await.unwrap();
-    let later = START.plus_ms(3_600_000);
-    opened.store.extend(vec![fixture.chunks[0].id()], later).await.unwrap();
-    fixture.platter.rot(0, SEGMENT_HEADER_BYTES + 3 * RECORD + 20);
+    let extended_until = START.plus_ms(3_600_000);
+    opened.store.extend(vec![fixture.chunks[0].id()], extended_until).await.unwrap();
+    fixture.platter.rot(0, SEGMENT_HEADER_BYTES + 3 * RECORD_BYTES + 20);
     let meters = Meters::new(&Metrics::new("storage", [], []).unwrap()).unwrap();
     let damaged = meters.damaged_records.clone();
     let shutdown = Shutdown::new();
-    let scrubber = Scrubber::new(opened.store.clone(), ONE_A_SECOND, meters).unwrap();
+    let scrubber = Scrubber::new(opened.store.clone(), ONE_RECORD_PER_SECOND, meters).unwrap();
     let task = tokio::spawn(scrubber.run(clock(), shutdown.child()));
     let begin = Instant::now();
     while damaged.get() == 0 {

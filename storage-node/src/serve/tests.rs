@@ -135,23 +135,23 @@ fn ticket(grant: Grant) -> Ticket {
     }
 }
 
-fn writing(bytes_max: usize) -> Ticket {
+fn write_ticket(bytes_max: usize) -> Ticket {
     let home = InodeId::from_bytes([2; 16]);
     ticket(Grant::Write { home, bytes_max: bytes_max as u64 })
 }
 
-fn reading(ids: &[ChunkId]) -> Ticket {
+fn read_ticket(ids: &[ChunkId]) -> Ticket {
     let mut chunks = ids.to_vec();
     chunks.sort_unstable();
     ticket(Grant::Read { chunks })
 }
 
 fn write() -> Vec<u8> {
-    writing(64 * MIB).sign(&member())
+    write_ticket(64 * MIB).sign(&member())
 }
 
 fn read(ids: &[ChunkId]) -> Vec<u8> {
-    reading(ids).sign(&member())
+    read_ticket(ids).sign(&member())
 }
 
 /// The status code and reason of an error.
@@ -198,7 +198,7 @@ async fn invalid_ticket_is_rejected_with_reason() {
     let fixture = Fixture::new();
     let now = now_unix_ms();
     let stranger = Key::of(8);
-    let good = || writing(MIB);
+    let good = || write_ticket(MIB);
     let other = ClusterId::from_bytes([9; 32]);
     let in_domain = |domain| {
         let content = encode(&good());
@@ -246,14 +246,14 @@ async fn invalid_ticket_is_rejected_with_reason() {
     }
     assert_eq!(fixture.opened.store.totals().shards, 0);
     // Up to two minutes of clock skew are tolerated.
-    let late = Ticket { expires_unix_ms: now - 60_000, ..good() }.sign(&member());
-    fixture.put(late, bytes(&[chunk(1, 10)])).await.unwrap();
+    let recently_expired = Ticket { expires_unix_ms: now - 60_000, ..good() }.sign(&member());
+    fixture.put(recently_expired, bytes(&[chunk(1, 10)])).await.unwrap();
 }
 
 #[tokio::test]
 async fn any_byte_change_invalidates_ticket() {
     let fixture = Fixture::new();
-    let good = writing(MIB).sign(&member());
+    let good = write_ticket(MIB).sign(&member());
     for at in 0..good.len() {
         let mut changed = good.clone();
         changed[at] ^= 1;
@@ -319,7 +319,7 @@ async fn reads_need_ticket_for_each_chunk() {
 #[tokio::test]
 async fn write_ticket_enforces_byte_allowance() {
     let fixture = Fixture::new();
-    let ticket = writing(1000).sign(&member());
+    let ticket = write_ticket(1000).sign(&member());
     fixture.put(ticket.clone(), bytes(&[chunk(1, 600)])).await.unwrap();
     let denied = Code::PermissionDenied;
     let too_much = fixture.put(ticket.clone(), bytes(&[chunk(2, 401)])).await;
@@ -341,8 +341,8 @@ async fn request_limits_are_enforced() {
     let invalid = Code::InvalidArgument;
     let many: Vec<_> = (0..=CHUNKS_PER_CALL as u64).map(|at| chunk(at, 1)).collect();
     assert_refused(fixture.put(write(), bytes(&many)).await, invalid, "TOO_MANY_CHUNKS");
-    let heavy: Vec<_> = (0..6).map(|at| chunk(at, MIB)).collect();
-    assert_refused(fixture.put(write(), bytes(&heavy)).await, invalid, "TOO_MANY_CHUNKS");
+    let large_batch: Vec<_> = (0..6).map(|at| chunk(at, MIB)).collect();
+    assert_refused(fixture.put(write(), bytes(&large_batch)).await, invalid, "TOO_MANY_CHUNKS");
     let large = vec![Bytes::from(vec![0; SEALED_BYTES_MAX + 1])];
     assert_refused(fixture.put(write(), large).await, invalid, "CHUNK_TOO_LARGE");
     // An empty chunk would be indistinguishable from an absent one.
@@ -360,7 +360,7 @@ async fn request_limits_are_enforced() {
     assert_eq!(fixture.opened.store.totals().shards, 0);
     // Requests exactly at the limits succeed.
     fixture.renew(write(), &renewals[1..]).await.unwrap();
-    fixture.put(write(), bytes(&heavy[..4])).await.unwrap();
+    fixture.put(write(), bytes(&large_batch[..4])).await.unwrap();
 }
 
 #[tokio::test]
@@ -381,7 +381,7 @@ async fn receipts_need_log_time() {
     let fixture = Fixture::without_time();
     let chunks = bytes(&[chunk(1, 10)]);
     let unavailable = Code::Unavailable;
-    let ticket = writing(10).sign(&member());
+    let ticket = write_ticket(10).sign(&member());
     assert_refused(fixture.put(ticket.clone(), chunks.clone()).await, unavailable, "NOT_READY");
     assert_refused(fixture.renew(write(), &[]).await, unavailable, "NOT_READY");
     fixture.get(read(&[chunk(1, 10).id()]), &[chunk(1, 10).id()]).await.unwrap();
@@ -418,16 +418,16 @@ async fn full_or_failed_disk_rejects_only_writes() {
 async fn exhausted_capacity_rejects_only_new_chunks() {
     let fixture = Fixture::with_capacity(2500);
     fixture.service.0.clock.learn(START);
-    let here = [chunk(1, 1000), chunk(2, 1000)];
-    fixture.put(write(), bytes(&here)).await.unwrap();
+    let existing = [chunk(1, 1000), chunk(2, 1000)];
+    fixture.put(write(), bytes(&existing)).await.unwrap();
     let rejected = fixture.put(write(), bytes(&[chunk(3, 1000)])).await;
     assert_refused(rejected, Code::ResourceExhausted, "CAPACITY_FULL");
-    let fetched = fixture.get(read(&ids(&here)), &ids(&here)).await.unwrap();
+    let fetched = fixture.get(read(&ids(&existing)), &ids(&existing)).await.unwrap();
     let data: Vec<Bytes> = fetched.into_iter().map(|fetched| fetched.data).collect();
-    assert_eq!(data, bytes(&here));
-    let renewed = fixture.renew(write(), &ids(&here)).await.unwrap();
+    assert_eq!(data, bytes(&existing));
+    let renewed = fixture.renew(write(), &ids(&existing)).await.unwrap();
     assert!(renewed.iter().all(|stored| stored.receipts.len() == 1));
-    fixture.put(write(), bytes(&here)).await.unwrap();
+    fixture.put(write(), bytes(&existing)).await.unwrap();
     fixture.put(write(), bytes(&[chunk(4, 500)])).await.unwrap();
 }
 
@@ -469,7 +469,7 @@ async fn pull_needs_storage_node_certificate() {
 async fn misplaced_chunks_need_newer_caller_layout() {
     let fixture = Fixture::new();
     let a = std::slice::from_ref(&chunk(1, 100)).to_vec();
-    let elsewhere = NodeId::from_bytes([9; 16]);
+    let other_node = NodeId::from_bytes([9; 16]);
     let learn = |current: &Layout, previous: &[&Layout]| {
         let sign = |layout: &Layout| Bytes::from(layout.sign(&CLUSTER, &kit::administrator()));
         let previous: Vec<Bytes> = previous.iter().map(|layout| sign(layout)).collect();
@@ -488,7 +488,7 @@ async fn misplaced_chunks_need_newer_caller_layout() {
     check(1, false).await;
     learn(&kit::layout(1, &[NODE]), &[]);
     check(1, false).await;
-    let (ours, theirs) = (kit::layout(1, &[NODE]), kit::layout(2, &[elsewhere]));
+    let (ours, theirs) = (kit::layout(1, &[NODE]), kit::layout(2, &[other_node]));
     learn(&theirs, &[&ours]);
     for (version, rejected) in [(0, false), (1, false), (2, false), (3, false)] {
         check(version, rejected).await;
@@ -498,7 +498,7 @@ async fn misplaced_chunks_need_newer_caller_layout() {
         check(version, rejected).await;
     }
     // Rejected bytes are not charged to the ticket.
-    let exact = writing(100).sign(&member());
+    let exact = write_ticket(100).sign(&member());
     let rejected = fixture.put_with_layout(2, exact.clone(), bytes(&a)).await;
     assert_refused(rejected, Code::FailedPrecondition, "NOT_A_HOLDER");
     fixture.put_with_layout(3, exact, bytes(&a)).await.unwrap();
@@ -534,11 +534,11 @@ async fn only_current_members_sign_tickets() {
     let (_, signed) = kit::next_descriptor(&CLUSTER, &descriptor, |next| {
         next.members = vec![kit::member(MemberId::from_u64(8), &other, "127.0.0.1:2")];
     });
-    let ticket = || Ticket { member: MemberId::from_u64(8), ..writing(10) };
+    let ticket = || Ticket { member: MemberId::from_u64(8), ..write_ticket(10) };
     let denied = Code::PermissionDenied;
     assert_refused(fixture.put(ticket().sign(&other), Vec::new()).await, denied, "TICKET_FORGED");
     fixture.service.0.cluster.learn_descriptors(&[signed]).unwrap();
     fixture.put(ticket().sign(&other), Vec::new()).await.unwrap();
-    let previous = writing(11).sign(&member());
+    let previous = write_ticket(11).sign(&member());
     assert_refused(fixture.put(previous, Vec::new()).await, denied, "TICKET_FORGED");
 }

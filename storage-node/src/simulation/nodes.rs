@@ -191,7 +191,7 @@ pub(super) struct Nodes {
     net: Arc<Net>,
     world: Arc<World>,
     tls: Arc<LiveTls>,
-    numbers: SeededRng,
+    crash_rng: SeededRng,
     nodes: Vec<Node>,
     members: Vec<CancellationToken>,
     pub(super) poisoned: usize,
@@ -220,7 +220,7 @@ impl Nodes {
             net: Arc::clone(net),
             world: Arc::clone(world),
             tls,
-            numbers: rng,
+            crash_rng: rng,
             members: vec![CancellationToken::new(); MEMBERS],
             poisoned: 0,
         };
@@ -342,8 +342,8 @@ impl Nodes {
 
     /// Crashes a running node, optionally with a power failure.
     pub(super) fn crash(&mut self, number: usize, power_fails: bool) {
-        let seed = self.numbers.next_number() | 1;
-        let left = self.numbers.below(8);
+        let seed = self.crash_rng.next_number() | 1;
+        let index_fate = self.crash_rng.below(8);
         let node = &mut self.nodes[number];
         let Some(Live { store, tasks, alive }) = node.live.take() else { return };
         alive.cancel();
@@ -353,7 +353,7 @@ impl Nodes {
         node.platter = node.platter.fork();
         let index = self.dir.path().join(format!("index-{number}-{}", node.starts));
         let older = node.index.with_extension("older");
-        match left {
+        match index_fate {
             0 if power_fails => {}
             1 if power_fails && older.exists() => copy_dir(&older, &index),
             _ => copy_dir(&node.index, &index),
@@ -420,16 +420,16 @@ impl Nodes {
     }
 
     /// Describes the replicas in `assigned_replicas` that are gone.
-    pub(super) fn lost_replicas(&self, own: &BTreeSet<(usize, ChunkId)>) -> Vec<String> {
-        let lost = own.iter().filter(|(number, chunk)| !self.holders(chunk).contains(number));
+    pub(super) fn lost_replicas(&self, assigned: &BTreeSet<(usize, ChunkId)>) -> Vec<String> {
+        let lost = assigned.iter().filter(|(number, chunk)| !self.holders(chunk).contains(number));
         lost.map(|(number, chunk)| format!("node {number} has forgotten {chunk}")).collect()
     }
 
     /// Describes the committed chunks with fewer than two replicas.
     pub(super) fn under_replicated(&self) -> Vec<String> {
         let needed = self.world.needed().into_iter().map(|chunk| (chunk, self.holders(&chunk)));
-        let few = needed.filter(|(_, holders)| holders.len() < 2);
-        few.map(|(chunk, holders)| format!("only nodes {holders:?} have {chunk}")).collect()
+        let under_replicated = needed.filter(|(_, holders)| holders.len() < 2);
+        under_replicated.map(|(chunk, holders)| format!("only nodes {holders:?} have {chunk}")).collect()
     }
 
     /// Checks that every needed chunk is intact on all its holders, and that no node keeps anything else.
@@ -449,15 +449,15 @@ impl Nodes {
             let id = self.files.descriptor.nodes[number].id;
             let is_own =
                 |chunk: &&ChunkId| layouts.current().nodes_of(chunk).any(|holder| holder == id);
-            let own: Vec<ChunkId> = needed.iter().filter(is_own).copied().collect();
-            for chunk in &own {
+            let assigned: Vec<ChunkId> = needed.iter().filter(is_own).copied().collect();
+            for chunk in &assigned {
                 if store.read(chunk).unwrap().is_none() {
                     return Err(format!("node {number} has no good copy of {chunk}"));
                 }
             }
             let held = store.index().chunks_after(None, CHUNKS_MAX).unwrap();
-            if held != own {
-                let garbage = held.iter().filter(|chunk| !own.contains(chunk)).count();
+            if held != assigned {
+                let garbage = held.iter().filter(|chunk| !assigned.contains(chunk)).count();
                 let surplus = store.index().count_surplus(CHUNKS_MAX);
                 return Err(format!(
                     "node {number} keeps {garbage} chunks that nothing needs there, and knows of {surplus}"

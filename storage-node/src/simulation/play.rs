@@ -13,7 +13,7 @@ use coffer_model::order::{Decision, Order};
 use coffer_simulation::{FaultRates, Host, Net, NetStats, seeded_runtime};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::BEGAN;
+use super::START_TIME;
 use super::nodes::{Files, NODES, Nodes};
 use super::users::User;
 use super::world::{MEMBERS, World};
@@ -24,19 +24,19 @@ const USERS: usize = 2;
 /// How long deleted files are kept.
 const RETENTION_MS: u64 = 2000;
 /// The interval at which log time advances and expired files are purged.
-const TICK: Duration = Duration::from_millis(500);
+const TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// Deadline for convergence after the last fault: receipts expire, reconciliation runs twice and garbage is collected.
-const SETTLE_MAX: Duration = Duration::from_secs(60);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval of the convergence check.
-const SETTLE_POLL: Duration = Duration::from_secs(1);
-const RUN_MAX: Duration = Duration::from_secs(300);
+const CONVERGENCE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RUN_TIMEOUT: Duration = Duration::from_secs(300);
 /// One in this many runs includes a metadata rollback.
 const ROLLBACK_EVERY: u64 = 4;
 /// The duration of a rollback: long enough for receipts to expire, and for a node that trusted the members to delete
 /// everything.
 const ROLLBACK_DURATION: Duration = Duration::from_secs(40);
 /// The number of log entries after bootstrap.
-const FIRST_ENTRIES: usize = 2;
+const BOOTSTRAP_ENTRIES: usize = 2;
 /// The minimum number of nodes in a layout.
 const LAYOUT_NODES_MIN: u64 = 3;
 
@@ -90,14 +90,14 @@ enum Fault {
 }
 
 #[derive(Clone, Debug)]
-struct Planned {
+struct PlannedFault {
     at: Duration,
-    lasts: Duration,
+    duration: Duration,
     fault: Fault,
 }
 
-fn some_nodes(rng: &mut SeededRng, least: u64) -> BTreeSet<usize> {
-    let count = least + rng.below(NODES as u64 + 1 - least);
+fn random_nodes(rng: &mut SeededRng, min_count: u64) -> BTreeSet<usize> {
+    let count = min_count + rng.below(NODES as u64 + 1 - min_count);
     let mut nodes = BTreeSet::new();
     while (nodes.len() as u64) < count {
         nodes.insert(usize::try_from(rng.below(NODES as u64)).unwrap());
@@ -105,15 +105,15 @@ fn some_nodes(rng: &mut SeededRng, least: u64) -> BTreeSet<usize> {
     nodes
 }
 
-fn plan(length: &Length, rng: &mut SeededRng) -> Vec<Planned> {
+fn plan(length: &Length, rng: &mut SeededRng) -> Vec<PlannedFault> {
     let ms = Duration::from_millis;
     let mut at = ms(300);
     let count = 1 + rng.below(length.faults_max);
     (0..count)
         .map(|_| {
             at += ms(rng.below(length.gap_ms_max));
-            let lasts = ms(50 + rng.below(length.lasts_ms_max));
-            Planned { at, lasts, fault: fault(rng) }
+            let duration = ms(50 + rng.below(length.lasts_ms_max));
+            PlannedFault { at, duration, fault: fault(rng) }
         })
         .collect()
 }
@@ -125,7 +125,7 @@ fn fault(rng: &mut SeededRng) -> Fault {
     let (one, other, third) = (coin(), coin(), coin());
     match rng.below(16) {
         0..4 => Fault::Crash { nodes: BTreeSet::from([node]), power_fails: one },
-        4 => Fault::Crash { nodes: some_nodes(rng, 2), power_fails: one },
+        4 => Fault::Crash { nodes: random_nodes(rng, 2), power_fails: one },
         5..8 => Fault::Partition {
             node,
             members: one || !other,
@@ -152,7 +152,7 @@ fn fault(rng: &mut SeededRng) -> Fault {
         }
         12 => Fault::Behind(member),
         13 => Fault::MemberDown(member),
-        _ => Fault::Layout(some_nodes(rng, LAYOUT_NODES_MIN)),
+        _ => Fault::Layout(random_nodes(rng, LAYOUT_NODES_MIN)),
     }
 }
 
@@ -193,10 +193,10 @@ pub(super) struct Verdict {
 pub(super) fn play(files: &Arc<Files>, script: &Script) -> Verdict {
     let runtime = seeded_runtime(script.seed).start_paused(true).build().unwrap();
     let verdict = runtime.block_on(async {
-        BEGAN.set(Some(Instant::now()));
+        START_TIME.set(Some(Instant::now()));
         let mut rng = SeededRng::of(script.seed);
         let net = Net::new(rng.split(), files.peers());
-        let first = files.storage_nodes(&some_nodes(&mut rng, LAYOUT_NODES_MIN));
+        let first = files.storage_nodes(&random_nodes(&mut rng, LAYOUT_NODES_MIN));
         let descriptor = files.descriptor.clone();
         let world = World::new(files.cluster, descriptor, &files.signed, &first);
         let nodes = Nodes::new(files, &net, &world, rng.split());
@@ -211,14 +211,14 @@ pub(super) fn play(files: &Arc<Files>, script: &Script) -> Verdict {
             committed: 0,
             settled: Duration::ZERO,
         };
-        let mut wrong = match timeout(RUN_MAX, run.execute(script, &mut rng)).await {
+        let mut violations = match timeout(RUN_TIMEOUT, run.execute(script, &mut rng)).await {
             Ok(Ok(())) => Vec::new(),
             Ok(Err(text)) => vec![text],
             Err(_) => vec!["the run does not end".to_owned()],
         };
-        wrong.extend(run.nodes.under_replicated());
-        let verdict = run.verdict(wrong);
-        BEGAN.set(None);
+        violations.extend(run.nodes.under_replicated());
+        let verdict = run.verdict(violations);
+        START_TIME.set(None);
         verdict
     });
     drop(runtime);
@@ -253,7 +253,7 @@ impl Run {
             loop {
                 world.tick();
                 world.purge();
-                sleep(TICK).await;
+                sleep(TICK_INTERVAL).await;
             }
         });
         let mut user_rng = rng.split();
@@ -265,9 +265,9 @@ impl Run {
             })
             .collect();
         let all = plan(&script.length, &mut rng.split());
-        let some = all.into_iter().enumerate();
-        let some = some.filter(|(number, _)| !script.skipped.contains(number)).collect();
-        self.run_faults(some).await?;
+        let selected = all.into_iter().enumerate();
+        let selected = selected.filter(|(number, _)| !script.skipped.contains(number)).collect();
+        self.run_faults(selected).await?;
         for work in working {
             self.committed += work.await.map_err(|error| error.to_string())?.committed;
         }
@@ -285,11 +285,11 @@ impl Run {
     async fn roll_back(&mut self, rng: &mut SeededRng) -> Result<(), String> {
         // Let the nodes see the current log.
         sleep(Duration::from_secs(5)).await;
-        let own = self.nodes.assigned_replicas();
+        let assigned_replicas = self.nodes.assigned_replicas();
         let newest = self.world.log_length();
-        let older = FIRST_ENTRIES as u64 + rng.below((newest - FIRST_ENTRIES) as u64);
+        let older = BOOTSTRAP_ENTRIES as u64 + rng.below((newest - BOOTSTRAP_ENTRIES) as u64);
         let entries = match rng.below(2) {
-            0 => FIRST_ENTRIES,
+            0 => BOOTSTRAP_ENTRIES,
             _ => usize::try_from(older).unwrap(),
         };
         self.log_event(&format!("the members have {entries} of {newest} entries"));
@@ -305,8 +305,8 @@ impl Run {
             self.log_event(&format!("node {node} is started anew"));
             self.nodes.crash(node, false);
             self.nodes.start(node).await?;
-            if let Some(wrong) = self.nodes.lost_replicas(&own).into_iter().next() {
-                return Err(wrong);
+            if let Some(violation) = self.nodes.lost_replicas(&assigned_replicas).into_iter().next() {
+                return Err(violation);
             }
         }
         self.log_event(&format!("the members have all {newest} entries again"));
@@ -319,7 +319,7 @@ impl Run {
     }
 
     /// Injects and clears the faults on schedule.
-    async fn run_faults(&mut self, plan: Vec<(usize, Planned)>) -> Result<(), String> {
+    async fn run_faults(&mut self, plan: Vec<(usize, PlannedFault)>) -> Result<(), String> {
         self.faults = plan.len();
         let began = Instant::now();
         let mut active: BTreeMap<(Duration, usize), ActiveFault> = BTreeMap::new();
@@ -332,18 +332,18 @@ impl Run {
                 (Some(begin), end) => end.is_none_or(|end| begin <= end),
                 (None, Some(_)) => false,
             };
-            if begins && let Some((number, Planned { at, lasts, fault })) = pending.next() {
+            if begins && let Some((number, PlannedFault { at, duration, fault })) = pending.next() {
                 sleep_until(began + at).await;
                 self.log_event(&format!("fault {number}: {fault:?}"));
                 let active_fault = self.inject(fault);
-                active.insert((at + lasts, number), active_fault);
+                active.insert((at + duration, number), active_fault);
             } else if let Some(((at, number), active_fault)) = active.pop_first() {
                 sleep_until(began + at).await;
                 self.log_event(&format!("fault {number} ends"));
                 self.clear(active_fault).await?;
             }
-            if let Some(wrong) = self.nodes.under_replicated().into_iter().next() {
-                return Err(wrong);
+            if let Some(violation) = self.nodes.under_replicated().into_iter().next() {
+                return Err(violation);
             }
         }
     }
@@ -357,7 +357,7 @@ impl Run {
                 ActiveFault::Crashed(nodes)
             }
             Fault::Partition { node, members, siblings, both_ways, cut } => {
-                let own = Host::Node(node);
+                let host = Host::Node(node);
                 let mut others: Vec<Host> = Vec::new();
                 if members {
                     others.extend((0..MEMBERS).map(Host::Member));
@@ -365,9 +365,9 @@ impl Run {
                 if siblings {
                     others.extend((0..NODES).filter(|other| *other != node).map(Host::Node));
                 }
-                let mut links: Vec<(Host, Host)> = others.iter().map(|it| (own, *it)).collect();
+                let mut links: Vec<(Host, Host)> = others.iter().map(|it| (host, *it)).collect();
                 if both_ways {
-                    links.extend(others.iter().map(|it| (*it, own)));
+                    links.extend(others.iter().map(|it| (*it, host)));
                 }
                 self.net.block(&links, cut);
                 ActiveFault::Partitioned(links)
@@ -420,15 +420,15 @@ impl Run {
     async fn settle(&mut self) -> Result<(), String> {
         let began = Instant::now();
         loop {
-            if let Some(wrong) = self.nodes.under_replicated().into_iter().next() {
-                return Err(wrong);
+            if let Some(violation) = self.nodes.under_replicated().into_iter().next() {
+                return Err(violation);
             }
             let problem = self.nodes.complete();
             self.settled = began.elapsed();
             match problem {
                 Ok(()) => return Ok(()),
-                Err(problem) if self.settled > SETTLE_MAX => return Err(problem),
-                Err(_) => sleep(SETTLE_POLL).await,
+                Err(problem) if self.settled > CONVERGENCE_TIMEOUT => return Err(problem),
+                Err(_) => sleep(CONVERGENCE_POLL_INTERVAL).await,
             }
         }
     }

@@ -39,9 +39,9 @@ use super::{Origin, address_of, unix_ms};
 use crate::kit::{Key, chunk};
 
 /// Replicas that must be durable before a commit.
-const COPIES: usize = 2;
+const DURABLE_REPLICAS: usize = 2;
 /// Timeout of one put.
-const ATTEMPT: Duration = Duration::from_secs(2);
+const PUT_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn id16(label: &str) -> [u8; 16] {
     *Hash::of("simulation", label.as_bytes()).as_bytes().first_chunk().unwrap()
@@ -62,7 +62,7 @@ pub(super) struct User {
     number: usize,
     world: Arc<World>,
     origin: Origin,
-    numbers: SeededRng,
+    rng: SeededRng,
     identity: Key,
     session: Key,
     certificate: Certificate,
@@ -77,7 +77,7 @@ impl User {
         number: usize,
         world: &Arc<World>,
         net: &Arc<Net>,
-        numbers: SeededRng,
+        rng: SeededRng,
     ) -> Self {
         let key = |what: u8| Key::of(what + u8::try_from(number).unwrap());
         let (identity, session) = (key(0x60), key(0x70));
@@ -95,7 +95,7 @@ impl User {
             number,
             world: Arc::clone(world),
             origin: Origin::new(net, Host::Client(number), CancellationToken::new()),
-            numbers,
+            rng,
             identity,
             session,
             certificate,
@@ -185,18 +185,18 @@ impl User {
     pub(super) fn commit_without_chunks(&mut self, files: usize) {
         for round in 0..files {
             let name = (self.number as u64) << 32 | (round as u64) << 8;
-            let until = LogTime::from_unix_ms(now() + 60_000);
-            self.commit(round, &[chunk(name, 100)], Some(until));
+            let receipts_expiry = LogTime::from_unix_ms(now() + 60_000);
+            self.commit(round, &[chunk(name, 100)], Some(receipts_expiry));
         }
     }
 
     /// Runs the user's random workload.
     pub(super) async fn work(mut self, rounds: usize, think_ms_max: u64) -> Self {
-        let mut all = self.numbers.clone();
+        let mut root_rng = self.rng.clone();
         for round in 0..rounds {
-            self.numbers = all.split();
-            sleep(Duration::from_millis(self.numbers.below(think_ms_max))).await;
-            match self.numbers.below(4) {
+            self.rng = root_rng.split();
+            sleep(Duration::from_millis(self.rng.below(think_ms_max))).await;
+            match self.rng.below(4) {
                 0 if !self.files.is_empty() => self.delete(),
                 _ => self.store(round).await,
             }
@@ -205,7 +205,7 @@ impl User {
     }
 
     fn delete(&mut self) {
-        let at = usize::try_from(self.numbers.below(self.files.len() as u64)).unwrap();
+        let at = usize::try_from(self.rng.below(self.files.len() as u64)).unwrap();
         let Stored { entry, leaf, hash } = self.files.swap_remove(at);
         let leaf = EntryLeaf { state: EntryState::Deleted, ..leaf };
         let entry = Change { key: entry, expected: Some(hash), leaf };
@@ -216,11 +216,11 @@ impl User {
 
     /// Stores a file's chunks and commits it.
     async fn store(&mut self, round: usize) {
-        let count = 1 + self.numbers.below(4);
+        let count = 1 + self.rng.below(4);
         let chunks: Vec<SealedChunk<Bytes>> = (0..count)
             .map(|at| {
                 let name = (self.number as u64) << 32 | (round as u64) << 8 | at;
-                chunk(name, 1 + usize::try_from(self.numbers.below(3000)).unwrap())
+                chunk(name, 1 + usize::try_from(self.rng.below(3000)).unwrap())
             })
             .collect();
         let mut receipts: BTreeMap<ChunkId, Vec<LogTime>> = BTreeMap::new();
@@ -233,7 +233,7 @@ impl User {
             };
             let batch: Vec<_> = chunks.iter().filter(is_assigned).cloned().collect();
             // Skip some replicas, which repair must create.
-            if batch.is_empty() || self.numbers.below(4) == 0 {
+            if batch.is_empty() || self.rng.below(4) == 0 {
                 continue;
             }
             for receipt in self.put(number, &batch, layout.version()).await {
@@ -242,20 +242,20 @@ impl User {
             }
         }
         let copies = |chunk: &SealedChunk<Bytes>| receipts.get(&chunk.id()).map_or(0, Vec::len);
-        if chunks.iter().any(|chunk| copies(chunk) < COPIES) {
+        if chunks.iter().any(|chunk| copies(chunk) < DURABLE_REPLICAS) {
             return;
         }
         // Sometimes the user abandons the upload, or delays until the receipts expire.
-        match self.numbers.below(12) {
+        match self.rng.below(12) {
             0 => return,
-            1 => sleep(Duration::from_millis(self.numbers.below(9000))).await,
+            1 => sleep(Duration::from_millis(self.rng.below(9000))).await,
             _ => {}
         }
-        let until = receipts.values().flatten().min().copied();
-        self.commit(round, &chunks, until);
+        let receipts_expiry = receipts.values().flatten().min().copied();
+        self.commit(round, &chunks, receipts_expiry);
     }
 
-    fn commit(&mut self, round: usize, chunks: &[SealedChunk<Bytes>], until: Option<LogTime>) {
+    fn commit(&mut self, round: usize, chunks: &[SealedChunk<Bytes>], receipts_expiry: Option<LogTime>) {
         let label = format!("file {} {round}", self.number);
         let (inode, write) = (InodeId::from_bytes(id16(&label)), WriteId::from_bytes(id16(&label)));
         let slots: Vec<(u64, Slot)> = (0..)
@@ -306,7 +306,7 @@ impl User {
         let head = HeadChange {
             change: Change { key: inode, expected: None, leaf: head },
             base: Base::Empty,
-            receipts_until: until,
+            receipts_until: receipts_expiry,
         };
         let op = Op::Create {
             entry: Change { key, expected: None, leaf: leaf.clone() },
@@ -352,8 +352,8 @@ impl User {
         });
         let header = MetadataValue::from_bytes(&proof.sign(&self.session));
         request.metadata_mut().insert_bin(PROOF_HEADER, header);
-        let channel = self.origin.channel(&address_of(Host::Node(node)), ATTEMPT);
-        let response = timeout(ATTEMPT, ChunkServiceClient::new(channel).put_chunks(request)).await;
+        let channel = self.origin.channel(&address_of(Host::Node(node)), PUT_TIMEOUT);
+        let response = timeout(PUT_TIMEOUT, ChunkServiceClient::new(channel).put_chunks(request)).await;
         let Ok(Ok(response)) = response else { return Vec::new() };
         let stored = response.into_inner().stored;
         let key = |id| self.world.descriptor.node_key(id);

@@ -53,7 +53,7 @@ struct State {
     members: Vec<Member>,
     last_seen: BTreeMap<NodeId, Instant>,
     /// The original log and state, during a rollback.
-    lost: Option<(Vec<Prepared>, MemoryTables)>,
+    before_rollback: Option<(Vec<Prepared>, MemoryTables)>,
     /// Decoded layouts by the hash of their rows, because decoding is slow.
     layouts: BTreeMap<Hash, Arc<Layouts>>,
 }
@@ -112,7 +112,7 @@ impl World {
             all: MemoryTables::default(),
             members: (0..MEMBERS).map(|_| Member::default()).collect(),
             last_seen: BTreeMap::new(),
-            lost: None,
+            before_rollback: None,
             layouts: BTreeMap::new(),
         };
         let world = Arc::new(Self { cluster, descriptor, state: Mutex::new(state) });
@@ -186,14 +186,14 @@ impl World {
         }
         let older_log = state.log[..entries].to_vec();
         let newest = (mem::replace(&mut state.log, older_log), mem::replace(&mut state.all, older));
-        state.lost = Some(newest);
+        state.before_rollback = Some(newest);
         state.members.fill_with(Member::default);
     }
 
     /// Restores the log from before the rollback.
     pub(super) fn undo_rollback(&self) {
         let mut state = self.state();
-        let (log, all) = state.lost.take().expect("they were set back");
+        let (log, all) = state.before_rollback.take().expect("they were set back");
         (state.log, state.all) = (log, all);
         state.members.fill_with(Member::default);
     }
@@ -217,7 +217,7 @@ impl World {
     /// Every chunk that a file version references in the original log.
     pub(super) fn needed(&self) -> Vec<ChunkId> {
         let state = self.state();
-        let tables = state.lost.as_ref().map_or(&state.all, |(_, all)| all);
+        let tables = state.before_rollback.as_ref().map_or(&state.all, |(_, all)| all);
         let rows = tables.rows().filter(|(table, ..)| *table == Table::Feed);
         let chunk = |value: &[u8]| decode::<ChunkRow>("chunk row", value).unwrap().chunk;
         let mut needed: Vec<ChunkId> = rows.map(|(_, _, value)| chunk(value)).collect();
@@ -235,18 +235,18 @@ pub(super) struct MemberServer {
 
 impl MemberServer {
     /// A linearizable read: fails if the member is cut off, and otherwise catches up first.
-    fn confirmed<T>(&self, read: impl FnOnce(&MemoryTables, &Layouts) -> T) -> Result<T, Status> {
+    fn linearizable_read<T>(&self, read: impl FnOnce(&MemoryTables, &Layouts) -> T) -> Result<T, Status> {
         let mut state = self.world.state();
         if state.members[self.number].is_behind {
             return Err(Status::unavailable("no majority of the metadata members answers"));
         }
         state.catch_up(self.number);
         drop(state);
-        self.local(read)
+        self.local_read(read)
     }
 
     /// Reads the member's local, possibly stale, state.
-    fn local<T>(&self, read: impl FnOnce(&MemoryTables, &Layouts) -> T) -> Result<T, Status> {
+    fn local_read<T>(&self, read: impl FnOnce(&MemoryTables, &Layouts) -> T) -> Result<T, Status> {
         let State { members, layouts, .. } = &mut *self.world.state();
         let tables = &members[self.number].tables;
         let layouts = layouts_in(layouts, tables);
@@ -277,7 +277,7 @@ fn entry(tables: &impl Tables, sequence: u64) -> Option<wire::LogMark> {
 }
 
 /// Whether the log lacks the entry `mark`.
-fn is_other(tables: &impl Tables, mark: Option<&wire::LogMark>) -> bool {
+fn log_lacks_entry(tables: &impl Tables, mark: Option<&wire::LogMark>) -> bool {
     mark.is_some_and(|mark| entry(tables, mark.sequence).as_ref() != Some(mark))
 }
 
@@ -292,7 +292,7 @@ impl MemberService for MemberServer {
         request: Request<wire::ReportNodeRequest>,
     ) -> Result<Response<wire::ReportNodeResponse>, Status> {
         let node = Self::node(&request)?;
-        self.confirmed(|_, _| ())?;
+        self.linearizable_read(|_, _| ())?;
         let message = request.into_inner();
         let report: NodeReport = decode("report", &message.report).unwrap();
         assert_eq!(report.node, node, "a node speaks for itself");
@@ -314,7 +314,7 @@ impl MemberService for MemberServer {
                 .is_some_and(|at| at.elapsed() < UNREACHABLE_AFTER),
             address: report.address,
         };
-        let response = self.local(|tables, layouts| {
+        let response = self.local_read(|tables, layouts| {
             let mut layouts = layouts.signed.iter().map(|it| Bytes::copy_from_slice(it));
             wire::ReportNodeResponse {
                 timeline: 0,
@@ -327,7 +327,7 @@ impl MemberService for MemberServer {
                     .unwrap()
                     .checked_sub(1)
                     .and_then(|it| entry(tables, it)),
-                other_log: is_other(tables, message.mark.as_ref()),
+                other_log: log_lacks_entry(tables, message.mark.as_ref()),
             }
         });
         response.map(Response::new)
@@ -339,7 +339,7 @@ impl MemberService for MemberServer {
     ) -> Result<Response<wire::ReadFeedResponse>, Status> {
         let node = Self::node(&request)?;
         let message = request.into_inner();
-        self.confirmed(|tables, layouts| {
+        self.linearizable_read(|tables, layouts| {
             // Small pages exercise pagination.
             let (rows, next, more) =
                 query::feed(tables, &layouts.layouts, node, message.after, 5).unwrap();
@@ -362,7 +362,7 @@ impl MemberService for MemberServer {
     ) -> Result<Response<wire::ReadRowsResponse>, Status> {
         let node = Self::node(&request)?;
         let after = ChunkId::try_from(request.get_ref().after_chunk.as_ref()).ok();
-        self.confirmed(|tables, layouts| {
+        self.linearizable_read(|tables, layouts| {
             // Small pages exercise pagination.
             let (rows, next) =
                 query::rows_of(tables, &layouts.layouts, node, after.as_ref(), 7).unwrap();
@@ -382,7 +382,7 @@ impl MemberService for MemberServer {
         request: Request<wire::ProveShareRequest>,
     ) -> Result<Response<wire::ProveShareResponse>, Status> {
         let node = Self::node(&request)?;
-        self.confirmed(|_, _| ())?;
+        self.linearizable_read(|_, _| ())?;
         let message = request.into_inner();
         let proof: ShareProof = decode("proof", &message.proof).unwrap();
         assert_eq!(proof.node, node, "a node speaks for itself");
@@ -405,11 +405,11 @@ impl MemberService for MemberServer {
         let ids = &request.get_ref().chunk_ids;
         let asked: Vec<ChunkId> =
             ids.iter().map(|id| ChunkId::try_from(id.as_ref()).unwrap()).collect();
-        let release = self.local(|tables, layouts| Release {
+        let release = self.local_read(|tables, layouts| Release {
             member: self.world.descriptor.members[self.number].id,
             node,
             time: query::log_time(tables).unwrap(),
-            chunks: match is_other(tables, request.get_ref().mark.as_ref()) {
+            chunks: match log_lacks_entry(tables, request.get_ref().mark.as_ref()) {
                 true => Vec::new(),
                 false => query::releasable(tables, layouts, node, &asked).unwrap(),
             },

@@ -48,25 +48,25 @@ impl<D: Disk> Store<D> {
         let length = file.length().map_err(disk_error)?;
         let end = self.index().indexed(segment)?.unwrap_or(SEGMENT_HEADER_BYTES).min(length);
         let header_bytes = RECORD_HEADER_BYTES as u64;
-        let mut at = SEGMENT_HEADER_BYTES;
-        while at + header_bytes <= end {
-            file.uncache(at, header_bytes);
-            let header = unless_damaged(file.read(at, RECORD_HEADER_BYTES))?.unwrap_or_default();
+        let mut offset = SEGMENT_HEADER_BYTES;
+        while offset + header_bytes <= end {
+            file.uncache(offset, header_bytes);
+            let header = unless_damaged(file.read(offset, RECORD_HEADER_BYTES))?.unwrap_or_default();
             chain.read_bytes += header_bytes;
-            let record = Record::parse(&header, segment, at).map_err(|error| {
+            let record = Record::parse(&header, segment, offset).map_err(|error| {
                 StoreError::Damaged(format!("segment {segment}: {error}").into())
             })?;
             if let Some(record) = record {
-                at += record.size();
+                offset += record.size();
                 continue;
             }
             if chain.gaps.len() == GAPS_MAX {
                 break;
             }
-            chain.gaps.push(at);
-            let Some(next) = next_record(&*file, segment, at, end)? else { break };
-            chain.read_bytes += next - at;
-            at = next;
+            chain.gaps.push(offset);
+            let Some(next) = next_record(&*file, segment, offset, end)? else { break };
+            chain.read_bytes += next - offset;
+            offset = next;
         }
         Ok(chain)
     }
@@ -82,20 +82,20 @@ impl<D: Disk> Store<D> {
         };
         let length = file.length().map_err(disk_error)?;
         let end = self.index().indexed(segment)?.unwrap_or(SEGMENT_HEADER_BYTES).min(length);
-        let mut at = SEGMENT_HEADER_BYTES;
+        let mut offset = SEGMENT_HEADER_BYTES;
         let mut found = BTreeSet::new();
-        while at + RECORD_HEADER_BYTES as u64 <= end {
-            let header = unless_damaged(file.read(at, RECORD_HEADER_BYTES))?.unwrap_or_default();
-            let record = Record::parse(&header, segment, at).map_err(|error| {
+        while offset + RECORD_HEADER_BYTES as u64 <= end {
+            let header = unless_damaged(file.read(offset, RECORD_HEADER_BYTES))?.unwrap_or_default();
+            let record = Record::parse(&header, segment, offset).map_err(|error| {
                 StoreError::Damaged(format!("segment {segment}: {error}").into())
             })?;
             let Some(record) = record else {
-                let next = next_record(&*file, segment, at, end)?;
+                let next = next_record(&*file, segment, offset, end)?;
                 let Some(next) = next else { break };
-                at = next;
+                offset = next;
                 continue;
             };
-            at += record.size();
+            offset += record.size();
             let row = self.index().location(&record.key)?;
             let is_carried = |row: &Location| {
                 record.keep_until >= row.keep_until && row.keep_until >= now && !row.quarantined

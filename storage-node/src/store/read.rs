@@ -56,9 +56,9 @@ impl<D: Disk> Store<D> {
     pub(crate) fn shard_at(
         &self,
         key: &ShardKey,
-        found: &Location,
+        expected: &Location,
     ) -> Result<Option<SealedChunk<Bytes>>, StoreError> {
-        if !self.find(key)?.is_some_and(|location| location.is_record_of(found)) {
+        if !self.find(key)?.is_some_and(|location| location.is_record_of(expected)) {
             return Ok(None);
         }
         let bytes = self.read(&key.chunk)?;
@@ -70,10 +70,10 @@ impl<D: Disk> Store<D> {
         let _reading = ReadGuard::begin(&self.shared.reading);
         let key = ShardKey::replica(*id);
         let Some(Found { location, segment }) = self.find_open(&key)? else { return Ok(None) };
-        let at = location.offset + RECORD_HEADER_BYTES as u64;
+        let offset = location.offset + RECORD_HEADER_BYTES as u64;
         let length = usize::try_from(location.length).map_err(disk_error)?;
         let read = match segment {
-            Some(segment) => unless_damaged(segment.read(at, length))?,
+            Some(segment) => unless_damaged(segment.read(offset, length))?,
             None => None,
         };
         let chunk = read.and_then(|bytes| SealedChunk::check(*id, Bytes::from(bytes)).ok());
@@ -104,23 +104,23 @@ impl<D: Disk> Store<D> {
 
     /// Like `find`, and opens the segment. Retries if compaction moves the shard in between.
     fn find_open(&self, key: &ShardKey) -> Result<Option<Found<D::Segment>>, StoreError> {
-        let mut before = None;
+        let mut previous_location = None;
         loop {
             let Some(location) = self.find(key)? else { return Ok(None) };
             let segment = self.shared.segments.open(&self.shared.disk, location.segment)?;
-            if segment.is_some() || before.is_some_and(|it| location.is_record_of(&it)) {
+            if segment.is_some() || previous_location.is_some_and(|it| location.is_record_of(&it)) {
                 return Ok(Some(Found { location, segment }));
             }
-            before = Some(location);
+            previous_location = Some(location);
         }
     }
 
     /// Quarantines a corrupt record, so that the shard is fetched again. Does nothing if the shard has moved since.
-    pub(super) fn quarantine(&self, key: &ShardKey, found: &Location) -> Result<(), StoreError> {
+    pub(super) fn quarantine(&self, key: &ShardKey, expected: &Location) -> Result<(), StoreError> {
         let mut quarantines = self.shared.quarantines();
         // Use the current row, whose lease may have been extended.
         let existing = self.shared.index.location(key)?;
-        let existing = existing.filter(|it| !it.quarantined && it.is_record_of(found));
+        let existing = existing.filter(|it| !it.quarantined && it.is_record_of(expected));
         let Some(existing) = existing else { return Ok(()) };
         let shards = vec![(*key, Location { quarantined: true, ..existing })];
         self.shared.index.write(&IndexBatch { shards, ..IndexBatch::default() })?;

@@ -84,7 +84,7 @@ pub(super) fn recover<S: Segment>(
     };
     // In a full scan, an invalid record may be corruption rather than the end, so search past it.
     let is_full_scan = at == SEGMENT_HEADER_BYTES;
-    let mut fresh: BTreeMap<ShardKey, Location> = BTreeMap::new();
+    let mut replayed: BTreeMap<ShardKey, Location> = BTreeMap::new();
     while at + RECORD_HEADER_BYTES as u64 <= length {
         let header = unless_damaged(segment.read(at, RECORD_HEADER_BYTES))?;
         let is_unreadable = header.is_none();
@@ -105,7 +105,7 @@ pub(super) fn recover<S: Segment>(
             at = next;
             continue;
         };
-        let existing = match fresh.get(&record.key) {
+        let existing = match replayed.get(&record.key) {
             Some(location) => Some(*location),
             None => index.location(&record.key)?,
         };
@@ -129,9 +129,9 @@ pub(super) fn recover<S: Segment>(
                     "cannot read a stored chunk; marking it as missing"
                 );
                 let location = location_of(&record, number, at);
-                let is_elsewhere =
+                let has_good_copy_elsewhere =
                     existing.is_some_and(|it| !it.quarantined && !it.is_record_of(&location));
-                if !is_elsewhere {
+                if !has_good_copy_elsewhere {
                     if existing.is_none() {
                         totals.shards += 1;
                         totals.bytes += u64::from(record.length);
@@ -139,7 +139,7 @@ pub(super) fn recover<S: Segment>(
                     let keep_until = existing
                         .map_or(record.keep_until, |it| it.keep_until.max(record.keep_until));
                     let location = Location { quarantined: true, keep_until, ..location };
-                    fresh.insert(record.key, location);
+                    replayed.insert(record.key, location);
                 }
                 at += record.size();
                 continue;
@@ -160,21 +160,21 @@ pub(super) fn recover<S: Segment>(
                     totals.bytes += u64::from(record.length);
                 }
                 let location = location_of(&record, number, at);
-                fresh.insert(record.key, Location { keep_until, ..location });
+                replayed.insert(record.key, Location { keep_until, ..location });
             }
             (Kind::Extension, Some(location)) => {
-                fresh.insert(record.key, Location { keep_until, ..location });
+                replayed.insert(record.key, Location { keep_until, ..location });
             }
             (Kind::Extension, None) => {}
         }
         at += record.size();
-        if fresh.len() >= RECOVERED_PER_BATCH {
+        if replayed.len() >= RECOVERED_PER_BATCH {
             // Do not record progress during a full scan: a resumed scan would mistake later damage for the end.
             let up_to = if is_full_scan { SEGMENT_HEADER_BYTES } else { at };
-            sync_and_index(index, segment, number, up_to, std::mem::take(&mut fresh), *totals)?;
+            sync_and_index(index, segment, number, up_to, std::mem::take(&mut replayed), *totals)?;
         }
     }
-    sync_and_index(index, segment, number, at, fresh, *totals)?;
+    sync_and_index(index, segment, number, at, replayed, *totals)?;
     Ok(at)
 }
 
@@ -183,10 +183,10 @@ pub(super) fn recover<S: Segment>(
 pub(super) fn next_record<S: Segment>(
     segment: &S,
     number: u64,
-    at: u64,
+    offset: u64,
     length: u64,
 ) -> Result<Option<u64>, StoreError> {
-    let mut from = at + RECORD_ALIGNMENT as u64;
+    let mut from = offset + RECORD_ALIGNMENT as u64;
     while from + RECORD_HEADER_BYTES as u64 <= length {
         let bytes =
             usize::try_from((length - from).min(SEARCH_BYTES as u64)).map_err(disk_error)?;
@@ -206,9 +206,9 @@ pub(super) fn next_record<S: Segment>(
     Ok(None)
 }
 
-fn is_record(header: &[u8], number: u64, at: u64, length: u64) -> bool {
-    let record = Record::parse(header, number, at);
-    record.is_ok_and(|record| record.is_some_and(|record| at + record.size() <= length))
+fn is_record(header: &[u8], number: u64, offset: u64, length: u64) -> bool {
+    let record = Record::parse(header, number, offset);
+    record.is_ok_and(|record| record.is_some_and(|record| offset + record.size() <= length))
 }
 
 /// Syncs the replayed records, then indexes them.
@@ -216,18 +216,18 @@ fn sync_and_index<S: Segment>(
     index: &Index,
     segment: &S,
     number: u64,
-    at: u64,
-    fresh: BTreeMap<ShardKey, Location>,
+    offset: u64,
+    replayed: BTreeMap<ShardKey, Location>,
     totals: Totals,
 ) -> Result<(), StoreError> {
-    if !fresh.is_empty() {
+    if !replayed.is_empty() {
         segment.sync().map_err(disk_error)?;
     }
-    let shards = fresh.into_iter().collect();
+    let shards = replayed.into_iter().collect();
     let batch = IndexBatch {
         shards,
         totals: Some(totals),
-        indexed: vec![(number, at)],
+        indexed: vec![(number, offset)],
         ..IndexBatch::default()
     };
     Ok(index.write(&batch)?)
@@ -242,9 +242,9 @@ enum Payload {
     Unreadable,
 }
 
-fn payload<S: Segment>(segment: &S, record: &Record, at: u64) -> Result<Payload, StoreError> {
+fn payload<S: Segment>(segment: &S, record: &Record, offset: u64) -> Result<Payload, StoreError> {
     let length = usize::try_from(record.length).map_err(disk_error)?;
-    let read = unless_damaged(segment.read(at + RECORD_HEADER_BYTES as u64, length))?;
+    let read = unless_damaged(segment.read(offset + RECORD_HEADER_BYTES as u64, length))?;
     Ok(match read.map(|bytes| SealedChunk::check(record.key.chunk, bytes)) {
         Some(Ok(chunk)) => Payload::Good(chunk.into_bytes()),
         Some(Err(_)) => Payload::Torn,

@@ -209,8 +209,8 @@ fn repaired_chunk_keeps_its_lease() {
     opened.put(std::slice::from_ref(&a), START.plus_ms(10 * HOUR)).unwrap();
     flip(&volume.segment(0), SEGMENT_HEADER_BYTES + 100);
     assert_eq!(opened.store.read(&a.id()).unwrap(), None);
-    let again = opened.put(std::slice::from_ref(&a), START.plus_ms(HOUR)).unwrap();
-    assert_eq!(again[0].held.keep_until, START.plus_ms(10 * HOUR));
+    let receipts = opened.put(std::slice::from_ref(&a), START.plus_ms(HOUR)).unwrap();
+    assert_eq!(receipts[0].held.keep_until, START.plus_ms(10 * HOUR));
     opened.assert_has(std::slice::from_ref(&a));
     opened.close();
 }
@@ -230,13 +230,13 @@ fn flipped_byte_is_never_served() {
     opened.put(&chunks, START).unwrap();
     let record = RECORD_HEADER_BYTES as u64 + 40;
     for at in record..2 * record {
-        let at_file = SEGMENT_HEADER_BYTES + at;
-        flip(&volume.segment(0), at_file);
+        let file_offset = SEGMENT_HEADER_BYTES + at;
+        flip(&volume.segment(0), file_offset);
         let read = opened.store.read(&chunks[1].id()).unwrap();
         if at < record + RECORD_HEADER_BYTES as u64 {
             // Reads locate the payload through the index and ignore the header.
             assert_eq!(read.as_ref(), Some(chunks[1].bytes()));
-            flip(&volume.segment(0), at_file);
+            flip(&volume.segment(0), file_offset);
             continue;
         }
         assert_eq!(read, None, "byte {at}");
@@ -245,7 +245,7 @@ fn flipped_byte_is_never_served() {
         assert_eq!(opened.extend(&[chunks[1].id()], START).unwrap(), [None], "it gets no receipt");
         opened.assert_has(&[chunks[0].clone(), chunks[2].clone()]);
         // Undo the flip and the quarantine for the next iteration.
-        flip(&volume.segment(0), at_file);
+        flip(&volume.segment(0), file_offset);
         let location = opened.store.index().location(&ShardKey::replica(chunks[1].id())).unwrap();
         let good = Location { quarantined: false, ..location.unwrap() };
         let shards = vec![(ShardKey::replica(chunks[1].id()), good)];
@@ -341,7 +341,7 @@ type Corruption = fn(&Path);
 /// Corrupts each index file in several ways between two starts. All chunks and leases survive.
 #[test]
 fn corrupt_index_is_rebuilt_from_segments() {
-    let rots: [Corruption; 3] = [
+    let corruptions: [Corruption; 3] = [
         |file| {
             let mut bytes = std::fs::read(file).unwrap();
             let middle = bytes.len() / 2;
@@ -355,7 +355,7 @@ fn corrupt_index_is_rebuilt_from_segments() {
         |file| std::fs::write(file, vec![0; 100]).unwrap(),
     ];
     let stored = [chunk(1, 8000), chunk(2, 4000), chunk(3, 1000)];
-    for rot in rots {
+    for rot in corruptions {
         for kind in ["CURRENT", "MANIFEST", ".sst", ".log"] {
             let (platter, folder) = (Platter::default(), tempfile::tempdir().unwrap());
             let index = folder.path().join("index");

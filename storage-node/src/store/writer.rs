@@ -92,7 +92,7 @@ impl Job {
 }
 
 /// Collects queued jobs for one flush, up to `FLUSH_BYTES`. Stops at any other command and returns it.
-fn gather(
+fn collect_batch(
     first: Job,
     queue: &mut mpsc::Receiver<WriterCommand>,
 ) -> (Vec<Job>, Option<WriterCommand>) {
@@ -111,7 +111,7 @@ fn gather(
     (jobs, None)
 }
 
-fn refuse(command: WriterCommand, error: StoreError) {
+fn reject_command(command: WriterCommand, error: StoreError) {
     match command {
         WriterCommand::Store(job) => job.complete(Err(error)),
         WriterCommand::Delete(_, reply) => drop(reply.send(Err(error))),
@@ -177,19 +177,19 @@ impl<D: Disk> Writer<D> {
         let mut next = None;
         while let Some(command) = next.take().or_else(|| queue.blocking_recv()) {
             if let Err(refusal) = self.shared.check_spare_files() {
-                refuse(command, refusal);
+                reject_command(command, refusal);
                 continue;
             }
             match command {
                 WriterCommand::Store(first) => {
                     let jobs;
-                    (jobs, next) = gather(first, &mut queue);
-                    if let Err(why) = self.store(jobs) {
-                        let refusal = || StoreError::Poisoned(Arc::clone(&why));
-                        next.into_iter().for_each(|command| refuse(command, refusal()));
+                    (jobs, next) = collect_batch(first, &mut queue);
+                    if let Err(cause) = self.store(jobs) {
+                        let refusal = || StoreError::Poisoned(Arc::clone(&cause));
+                        next.into_iter().for_each(|command| reject_command(command, refusal()));
                         queue.close();
                         while let Some(command) = queue.blocking_recv() {
-                            refuse(command, refusal());
+                            reject_command(command, refusal());
                         }
                         break;
                     }
@@ -222,16 +222,16 @@ impl<D: Disk> Writer<D> {
                 }
                 Ok(())
             }
-            Err(why) => {
-                let why: Arc<str> = why.into();
-                tracing::error!(%why, "the disk failed; rejecting all writes until restart");
+            Err(cause) => {
+                let cause: Arc<str> = cause.into();
+                tracing::error!(%cause, "the disk failed; rejecting all writes until restart");
                 let mut poison = self.shared.poison.lock();
-                *poison = Some(Arc::clone(&why));
+                *poison = Some(Arc::clone(&cause));
                 drop(poison);
                 for job in jobs {
-                    job.complete(Err(StoreError::Poisoned(Arc::clone(&why))));
+                    job.complete(Err(StoreError::Poisoned(Arc::clone(&cause))));
                 }
-                Err(why)
+                Err(cause)
             }
         }
     }
@@ -257,7 +257,7 @@ impl<D: Disk> Writer<D> {
         match self.next_segment(WriteOrigin::Compaction, 0) {
             Ok(()) => {}
             Err(FlushError::Refused(error)) => return Err(error),
-            Err(FlushError::Failed(why)) => return Err(disk_error(why)),
+            Err(FlushError::Failed(cause)) => return Err(disk_error(cause)),
         }
         // Between flushes, everything written is indexed.
         self.publish_active();
@@ -293,10 +293,10 @@ impl<D: Disk> Writer<D> {
         let guard = self.shared.quarantines();
         let mut totals = self.totals;
         let mut deleted = Vec::new();
-        for (chunk, released) in chunks {
+        for (chunk, release_time) in chunks {
             let key = ShardKey::replica(*chunk);
             let Some(location) = index.location(&key)? else { continue };
-            if location.keep_until >= *released || !index.is_surplus(chunk)? {
+            if location.keep_until >= *release_time || !index.is_surplus(chunk)? {
                 continue;
             }
             totals.shards = totals.shards.saturating_sub(1);
@@ -329,7 +329,7 @@ impl<D: Disk> Writer<D> {
                 Ok(job_result) => results.push(Ok(job_result)),
                 // The job's earlier items are stored but not acknowledged.
                 Err(FlushError::Refused(error)) => results.push(Err(error)),
-                Err(FlushError::Failed(why)) => return Err(why),
+                Err(FlushError::Failed(cause)) => return Err(cause),
             }
         }
         self.write_and_sync(&mut pending)?;
@@ -423,8 +423,8 @@ impl<D: Disk> Writer<D> {
                 self.shared.index.location(&key).map_err(|it| FlushError::Refused(it.into()))?
             }
         };
-        let good = existing.filter(|location| !location.quarantined);
-        let (record, bytes): (Record, Bytes) = match (good, item) {
+        let intact_location = existing.filter(|location| !location.quarantined);
+        let (record, bytes): (Record, Bytes) = match (intact_location, item) {
             (Some(location), Item::Move(chunk, found)) => {
                 if !location.is_record_of(found) {
                     return Ok(None);
@@ -463,7 +463,7 @@ impl<D: Disk> Writer<D> {
             (None, Item::Extend(_) | Item::Move(..) | Item::RewriteLease(_)) => return Ok(None),
         };
         let (segment, offset) = self.append(&record, &bytes, job.origin, pending)?;
-        let location = match (good, record.kind) {
+        let location = match (intact_location, record.kind) {
             (Some(location), Kind::Extension) => {
                 Location { keep_until: record.keep_until, ..location }
             }

@@ -29,9 +29,9 @@ fn split(
     chunks: &[SealedChunk<Bytes>],
     one_in: usize,
 ) -> (Vec<SealedChunk<Bytes>>, Vec<SealedChunk<Bytes>>) {
-    let (gone, kept): (Vec<_>, Vec<_>) =
+    let (deleted, kept): (Vec<_>, Vec<_>) =
         chunks.iter().cloned().enumerate().partition(|(at, _)| at % one_in == 0);
-    [gone, kept].map(|some| some.into_iter().map(|(_, chunk)| chunk).collect()).into()
+    [deleted, kept].map(|some| some.into_iter().map(|(_, chunk)| chunk).collect()).into()
 }
 
 /// What happens after the volume fills up.
@@ -48,39 +48,39 @@ enum AfterFull {
 /// Deleting a third of the chunks makes puts succeed again, although no segment becomes empty.
 #[test]
 fn deletion_recovers_full_disk() {
-    for since in [AfterFull::Nothing, AfterFull::Neighbours, AfterFull::Upgrade, AfterFull::Restart]
+    for scenario in [AfterFull::Nothing, AfterFull::Neighbours, AfterFull::Upgrade, AfterFull::Restart]
     {
         let bench = bench(VOLUME);
         let mut opened = bench.open();
-        let full = fill(&opened, 0, 2000);
-        assert!(full.len() > 250, "{} chunks", full.len());
+        let stored = fill(&opened, 0, 2000);
+        assert!(stored.len() > 250, "{} chunks", stored.len());
         assert_eq!(opened.store.fault().as_deref(), Some("this storage node's disk is full"));
         assert_eq!(compact(&opened).unwrap(), 0, "nothing is dead");
-        match since {
+        match scenario {
             AfterFull::Nothing => {}
             AfterFull::Neighbours => bench.platter.leave_free(SMALL / 4),
             AfterFull::Restart | AfterFull::Upgrade => {
                 opened.close();
-                if matches!(since, AfterFull::Upgrade) {
+                if matches!(scenario, AfterFull::Upgrade) {
                     bench.platter.remove_reserve();
                     bench.platter.leave_free(SPARE_BYTES + SMALL / 2);
                 }
                 opened = bench.open();
             }
         }
-        let (gone, kept) = split(&full, 3);
-        delete(&opened, &gone).unwrap();
-        assert!(compact(&opened).unwrap() > 10, "{since:?}");
-        assert_eq!(opened.store.fault(), None, "{since:?}");
-        let again = fill(&opened, 1000, 2000);
-        assert!(again.len() > gone.len() / 2, "{since:?}: {} of {}", again.len(), gone.len());
+        let (deleted, kept) = split(&stored, 3);
+        delete(&opened, &deleted).unwrap();
+        assert!(compact(&opened).unwrap() > 10, "{scenario:?}");
+        assert_eq!(opened.store.fault(), None, "{scenario:?}");
+        let refilled = fill(&opened, 1000, 2000);
+        assert!(refilled.len() > deleted.len() / 2, "{scenario:?}: {} of {}", refilled.len(), deleted.len());
         opened.assert_has(&kept);
-        opened.assert_has(&again);
+        opened.assert_has(&refilled);
         let segments = bench.platter.segments().unwrap().len();
         opened.close();
         // The reserve is restored.
         let space = bench.platter.current_space();
-        assert_eq!(space.reserve_bytes, Some(SMALL), "{since:?}: {segments} segments");
+        assert_eq!(space.reserve_bytes, Some(SMALL), "{scenario:?}: {segments} segments");
     }
 }
 
@@ -89,19 +89,19 @@ fn deletion_recovers_full_disk() {
 fn reserve_is_only_for_compaction() {
     let bench = bench(VOLUME);
     let opened = bench.open();
-    let full = fill(&opened, 0, 2000);
+    let stored = fill(&opened, 0, 2000);
     assert_eq!(bench.platter.current_space().reserve_bytes, Some(SMALL));
     wait(opened.store.seal()).unwrap();
     assert_eq!(bench.platter.current_space().reserve_bytes, Some(0));
     let put = |name| opened.put(&[chunk(name, 2000)], START);
     assert!(matches!(put(1000), Err(StoreError::Full)));
     // Leases on existing chunks can still be renewed.
-    opened.extend(&ids(&full[..1]), START.plus_ms(HOUR)).unwrap();
-    delete(&opened, &full[1..20]).unwrap();
+    opened.extend(&ids(&stored[..1]), START.plus_ms(HOUR)).unwrap();
+    delete(&opened, &stored[1..20]).unwrap();
     assert!(compact(&opened).unwrap() > 0);
     assert_eq!(bench.platter.current_space().reserve_bytes, Some(SMALL));
     put(1000).unwrap();
-    opened.assert_has(&full[20..]);
+    opened.assert_has(&stored[20..]);
     opened.close();
 }
 
@@ -110,14 +110,14 @@ fn reserve_is_only_for_compaction() {
 fn single_segment_volume_is_compacted() {
     let bench = bench(SPARE_BYTES + SMALL + SMALL / 2);
     let opened = bench.open();
-    let full = fill(&opened, 0, 2000);
-    assert_eq!((full.len(), bench.segments()), (7, vec![0]));
-    delete(&opened, &full[1..]).unwrap();
+    let stored = fill(&opened, 0, 2000);
+    assert_eq!((stored.len(), bench.segments()), (7, vec![0]));
+    delete(&opened, &stored[1..]).unwrap();
     assert_eq!(compact(&opened).unwrap(), 1);
-    let again = fill(&opened, 100, 2000);
-    assert!(again.len() >= 5, "{}", again.len());
-    opened.assert_has(&full[..1]);
-    opened.assert_has(&again);
+    let refilled = fill(&opened, 100, 2000);
+    assert!(refilled.len() >= 5, "{}", refilled.len());
+    opened.assert_has(&stored[..1]);
+    opened.assert_has(&refilled);
     opened.close();
 }
 
@@ -126,13 +126,13 @@ fn single_segment_volume_is_compacted() {
 fn compaction_without_space_moves_nothing() {
     let bench = bench(VOLUME);
     let opened = bench.open();
-    let full = fill(&opened, 0, 2000);
+    let stored = fill(&opened, 0, 2000);
     opened.close();
     bench.platter.remove_reserve();
     bench.platter.leave_free(SMALL / 2);
     let opened = bench.open();
-    let (gone, kept) = split(&full, 7);
-    delete(&opened, &gone).unwrap();
+    let (deleted, kept) = split(&stored, 7);
+    delete(&opened, &deleted).unwrap();
     let before = bench.segments();
     for _ in 0..3 {
         assert!(matches!(compact(&opened), Err(StoreError::Full)));
@@ -152,7 +152,7 @@ fn reported_capacity_matches_volume() {
     let opened = bench.open();
     let capacity = opened.store.capacity_bytes();
     assert!(capacity < VOLUME - SPARE_BYTES && capacity > VOLUME / 5 * 4, "{capacity} of {VOLUME}");
-    let full = fill(&opened, 0, 1900);
+    let stored = fill(&opened, 0, 1900);
     // The capacity stays constant as segments fill, so the members need no updates.
     assert_eq!(opened.store.capacity_bytes(), capacity);
     let used = opened.store.totals().bytes;
@@ -161,7 +161,7 @@ fn reported_capacity_matches_volume() {
     assert!(opened.store.capacity_bytes() > capacity + VOLUME / 5 * 4);
     bench.platter.resize(VOLUME);
     assert_eq!(opened.store.capacity_bytes(), capacity);
-    opened.assert_has(&full);
+    opened.assert_has(&stored);
     opened.close();
 }
 

@@ -43,8 +43,8 @@ async fn client_port_serves_only_chunk_calls() {
     // Calls without a session or ticket are rejected.
     let rejected = client.put_chunks(put.clone()).await.unwrap_err();
     assert_eq!(rejected.code(), Code::Unauthenticated);
-    let none = pb::GetChunksRequest { ticket: Bytes::new(), ..get.clone() };
-    let rejected = client.get_chunks(cluster.with_proof(none)).await.unwrap_err();
+    let without_ticket = pb::GetChunksRequest { ticket: Bytes::new(), ..get.clone() };
+    let rejected = client.get_chunks(cluster.with_proof(without_ticket)).await.unwrap_err();
     assert_eq!(reason_of(&rejected).unwrap().code, "TICKET_FORGED");
     // The sibling and health services are absent, with or without a certificate.
     let sibling = cluster.channel(&node.client_address, &cluster.peer(1));
@@ -59,9 +59,9 @@ async fn client_port_serves_only_chunk_calls() {
     let rejected = ChunkServiceClient::new(channel).get_chunks(cluster.with_proof(get)).await;
     assert!(reason_of(&rejected.unwrap_err()).is_none(), "it must not even be answered");
     // A node without a client port reports no client address.
-    let closed = cluster.start(1).await;
+    let node_without_client_port = cluster.start(1).await;
     assert_eq!(cluster.report_of(1).client_address, "");
-    closed.stop().await;
+    node_without_client_port.stop().await;
     node.stop().await;
 }
 
@@ -100,7 +100,7 @@ async fn invalid_tickets_are_rejected_and_audited() {
     let stolen = Ticket { session: thief.public_key(), ..good.clone() };
     let expired = Ticket { expires_unix_ms: now_unix_ms() - 130_000, ..good.clone() };
     let foreign = Ticket { cluster: ClusterId::from_bytes([9; 32]), ..good.clone() };
-    let reading = Ticket { grant: Grant::Read { chunks: vec![ids[0]] }, ..good.clone() };
+    let read_ticket = Ticket { grant: Grant::Read { chunks: vec![ids[0]] }, ..good.clone() };
     // A larger allowance with the original signature.
     let wide = Ticket { grant: Grant::Write { home, bytes_max: 1 << 40 }, ..good.clone() };
     let widened = {
@@ -113,12 +113,12 @@ async fn invalid_tickets_are_rejected_and_audited() {
         ("TICKET_FOREIGN", client.put_chunks(put(signed(&foreign), &chunks)).await.err()),
         ("TICKET_FORGED", client.put_chunks(put(widened, &chunks)).await.err()),
         ("TICKET_BUDGET", client.put_chunks(put(signed(&good), &chunks[1..])).await.err()),
-        ("TICKET_NOT_ALLOWED", client.put_chunks(put(signed(&reading), &chunks)).await.err()),
+        ("TICKET_NOT_ALLOWED", client.put_chunks(put(signed(&read_ticket), &chunks)).await.err()),
         ("TICKET_FORGED", client.put_chunks(put(good.sign(&thief).into(), &chunks)).await.err()),
     ];
     responses.push((
         "TICKET_NOT_ALLOWED",
-        client.get_chunks(get(signed(&reading), &ids[1])).await.err(),
+        client.get_chunks(get(signed(&read_ticket), &ids[1])).await.err(),
     ));
     responses
         .push(("TICKET_NOT_ALLOWED", client.get_chunks(get(signed(&good), &ids[0])).await.err()));
@@ -166,7 +166,7 @@ async fn closed_session_is_rejected() {
             }
         }
     };
-    let rejected = tokio::time::timeout(LONG, rejected).await.unwrap();
+    let rejected = tokio::time::timeout(TEST_TIMEOUT, rejected).await.unwrap();
     let expected = (Code::Unauthenticated, "SESSION_CLOSED".to_owned());
     assert_eq!((rejected.code(), reason_of(&rejected).unwrap().code), expected);
     let through_gateway = cluster.client(&node).put_chunks(cluster.with_proof(put.clone())).await;
@@ -205,7 +205,7 @@ async fn ticket_is_revoked_with_access() {
             }
         }
     };
-    let rejected = tokio::time::timeout(LONG, rejected).await.unwrap();
+    let rejected = tokio::time::timeout(TEST_TIMEOUT, rejected).await.unwrap();
     assert_eq!(reason_of(&rejected).unwrap().code, "TICKET_EXPIRED");
     get(&nodes[0], now + 60_001).await.unwrap();
     let rejected = get(&nodes[2], now + 60_000).await.unwrap_err();

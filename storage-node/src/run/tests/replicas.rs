@@ -13,14 +13,14 @@ async fn node_fetches_missed_chunks() {
     cluster.members.feed().extend(ids(&chunks));
 
     let third = cluster.start(2).await;
-    cluster.until(|| (0..3).all(|at| cluster.reported(at) == (19, 1))).await;
+    cluster.until(|| (0..3).all(|node_index| cluster.reported(node_index) == (19, 1))).await;
     let mut expected = bytes(&chunks);
     expected[19] = Bytes::new();
     assert_eq!(cluster.get(&third, &chunks).await, expected);
 
     // A chunk that arrives late at one node is replicated to all.
     cluster.put(&second, 1, &chunks[19..]).await;
-    cluster.until(|| (0..3).all(|at| cluster.reported(at) == (20, 0))).await;
+    cluster.until(|| (0..3).all(|node_index| cluster.reported(node_index) == (20, 0))).await;
     for node in [&first, &second, &third] {
         assert_eq!(cluster.get(node, &chunks).await, bytes(&chunks));
     }
@@ -62,7 +62,7 @@ async fn scrub_finds_and_repairs_corruption() {
     cluster.put(&node, 0, &chunks).await;
     cluster.put(&sibling, 1, &chunks).await;
     cluster.members.feed().extend(ids(&chunks));
-    cluster.until(|| (0..2).all(|at| cluster.reported(at) == (20, 0))).await;
+    cluster.until(|| (0..2).all(|node_index| cluster.reported(node_index) == (20, 0))).await;
     sibling.stop().await;
 
     damage(&cluster, 0, &chunks[5..8]);
@@ -169,7 +169,7 @@ async fn full_node_repairs_only_existing_chunks() {
     let mut expected = bytes(&chunks);
     expected[9..].fill(Bytes::new());
     let repaired = async { while cluster.get(&node, &chunks).await != expected {} };
-    tokio::time::timeout(LONG, repaired).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, repaired).await.unwrap();
     cluster.until(|| cluster.reported(0) == (9, 3)).await;
     node.stop().await;
 
@@ -186,13 +186,13 @@ async fn full_node_repairs_only_existing_chunks() {
 async fn repair_falls_back_to_non_holders() {
     let cluster = Cluster::new().await;
     let chunks = chunks(0..8);
-    let (previous, spare) = (cluster.start(2).await, cluster.start(SPARE).await);
+    let (previous, spare) = (cluster.start(2).await, cluster.start(SPARE_NODE_INDEX).await);
     cluster.put(&previous, 2, &chunks[..4]).await;
-    cluster.put(&spare, SPARE, &chunks[4..]).await;
+    cluster.put(&spare, SPARE_NODE_INDEX, &chunks[4..]).await;
     cluster.members.feed().extend(ids(&chunks));
     cluster.change_layout(&[0, 1]);
     let (first, second) = (cluster.start(0).await, cluster.start(1).await);
-    cluster.until(|| (0..2).all(|at| cluster.reported(at) == (8, 0))).await;
+    cluster.until(|| (0..2).all(|node_index| cluster.reported(node_index) == (8, 0))).await;
     assert_eq!(cluster.report_of(0).fetched_chunks, 8);
     assert_eq!(cluster.get(&first, &chunks).await, bytes(&chunks));
     for node in [previous, spare, first, second] {
@@ -206,11 +206,11 @@ async fn repair_continues_while_members_are_down() {
     let chunks = chunks(0..3);
     let (node, sibling) = (cluster.start(0).await, cluster.start(1).await);
     cluster.members.feed().extend(ids(&chunks));
-    cluster.until(|| (0..2).all(|at| cluster.reported(at) == (0, 3))).await;
+    cluster.until(|| (0..2).all(|node_index| cluster.reported(node_index) == (0, 3))).await;
     cluster.servers.request("the test wants it");
     cluster.put(&sibling, 1, &chunks).await;
     let fetched = async { while cluster.get(&node, &chunks).await != bytes(&chunks) {} };
-    tokio::time::timeout(LONG, fetched).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, fetched).await.unwrap();
     node.stop().await;
     sibling.stop().await;
 }
@@ -222,29 +222,29 @@ async fn rebalance_deletes_old_replica_after_proof() {
     let cluster = Cluster::new().await;
     let chunks = chunks(0..20);
     let mut nodes = Vec::new();
-    for at in 0..=SPARE {
-        nodes.push(cluster.start(at).await);
+    for node_index in 0..=SPARE_NODE_INDEX {
+        nodes.push(cluster.start(node_index).await);
     }
     cluster.put(&nodes[0], 0, &chunks).await;
     cluster.put(&nodes[1], 1, &chunks).await;
     cluster.members.feed().extend(ids(&chunks));
-    cluster.until(|| (0..3).all(|at| cluster.reported(at) == (20, 0))).await;
+    cluster.until(|| (0..3).all(|node_index| cluster.reported(node_index) == (20, 0))).await;
     // Block reconciliation and proofs while the layout and log time change.
     cluster.members.world().is_unavailable = true;
-    cluster.change_layout(&[1, 2, SPARE]);
+    cluster.change_layout(&[1, 2, SPARE_NODE_INDEX]);
     let begin = cluster.members.world().time.plus_ms(2 * HOLD_MS);
     cluster.members.world().time = begin;
     cluster.members.world().is_unavailable = false;
-    let has_proven = |at: usize| {
+    let has_proven = |node_index: usize| {
         let world = cluster.members.world();
         world
             .proofs
             .iter()
-            .any(|it| (it.node, it.layout, it.position) == (cluster.nodes[at], 2, 20))
+            .any(|it| (it.node, it.layout, it.position) == (cluster.nodes[node_index], 2, 20))
     };
-    cluster.until(|| [1, 2, SPARE].into_iter().all(has_proven)).await;
-    cluster.until(|| cluster.reported(SPARE) == (20, 0)).await;
-    assert_eq!(cluster.get(&nodes[SPARE], &chunks).await, bytes(&chunks));
+    cluster.until(|| [1, 2, SPARE_NODE_INDEX].into_iter().all(has_proven)).await;
+    cluster.until(|| cluster.reported(SPARE_NODE_INDEX) == (20, 0)).await;
+    assert_eq!(cluster.get(&nodes[SPARE_NODE_INDEX], &chunks).await, bytes(&chunks));
     assert_eq!(cluster.reported(0), (20, 0), "by a former layout it is still its own");
     assert!(cluster.members.world().released.is_empty());
 
@@ -255,8 +255,8 @@ async fn rebalance_deletes_old_replica_after_proof() {
     cluster.until(|| cluster.reported(0) == (0, 0)).await;
     cluster.until(|| cluster.report_of(0).surplus_chunks == 0).await;
     assert_eq!(cluster.get(&node, &chunks).await, vec![Bytes::new(); 20]);
-    for (at, node) in (1..).zip(nodes) {
-        assert_eq!(cluster.reported(at), (20, 0));
+    for (node_index, node) in (1..).zip(nodes) {
+        assert_eq!(cluster.reported(node_index), (20, 0));
         node.stop().await;
     }
     node.stop().await;
@@ -271,11 +271,11 @@ async fn share_is_proven_only_when_complete() {
     cluster.put(&sibling, 1, &chunks[..6]).await;
     cluster.members.feed().extend(ids(&chunks));
     cluster.change_layout(&[0, 1, 2]);
-    cluster.until(|| (0..2).all(|at| cluster.reported(at) == (6, 1))).await;
-    let proofs = |at: usize| -> Vec<(u64, u64)> {
+    cluster.until(|| (0..2).all(|node_index| cluster.reported(node_index) == (6, 1))).await;
+    let proofs = |node_index: usize| -> Vec<(u64, u64)> {
         let world = cluster.members.world();
-        let own = world.proofs.iter().filter(|it| it.node == cluster.nodes[at]);
-        own.map(|it| (it.layout, it.position)).filter(|it| it.0 == 2).collect()
+        let node_proofs = world.proofs.iter().filter(|it| it.node == cluster.nodes[node_index]);
+        node_proofs.map(|it| (it.layout, it.position)).filter(|it| it.0 == 2).collect()
     };
     // Wait for several polling intervals.
     let before = cluster.report_of(0).report;
@@ -283,16 +283,16 @@ async fn share_is_proven_only_when_complete() {
     assert_eq!(proofs(0), []);
     cluster.members.world().is_unavailable = true;
     cluster.put(&sibling, 1, &chunks[6..]).await;
-    cluster.until(|| (0..2).all(|at| cluster.reported(at) == (7, 0))).await;
+    cluster.until(|| (0..2).all(|node_index| cluster.reported(node_index) == (7, 0))).await;
     assert_eq!(proofs(0), []);
     cluster.members.world().is_unavailable = false;
     cluster.until(|| proofs(0) == [(2, 7)] && proofs(1) == [(2, 7)]).await;
     // After a restart, the node submits another `ShareProof` only for a later feed position.
     node.stop().await;
     let node = cluster.start_with(0, always_reconciling).await;
-    let more = chunk(9, 1000);
-    cluster.put(&node, 0, std::slice::from_ref(&more)).await;
-    cluster.members.feed().push(more.id());
+    let extra_chunk = chunk(9, 1000);
+    cluster.put(&node, 0, std::slice::from_ref(&extra_chunk)).await;
+    cluster.members.feed().push(extra_chunk.id());
     cluster.until(|| proofs(0).last() == Some(&(2, 8))).await;
     assert_eq!(proofs(0), [(2, 7), (2, 8)]);
     node.stop().await;
@@ -368,7 +368,7 @@ async fn startup_reconciliation_finds_lost_chunks() {
     cluster.put(&node, 0, &chunks).await;
     cluster.put(&sibling, 1, &chunks).await;
     cluster.members.feed().extend(ids(&chunks));
-    cluster.until(|| (0..2).all(|at| cluster.reported(at) == (5, 0))).await;
+    cluster.until(|| (0..2).all(|node_index| cluster.reported(node_index) == (5, 0))).await;
     node.stop().await;
     // An index that contains only the feed cursor.
     std::fs::remove_dir_all(cluster.volume(0).join("segments")).unwrap();
@@ -443,7 +443,7 @@ async fn commits_after_rollback_are_replicated() {
     cluster.put(&node, 0, &chunks[..6]).await;
     cluster.put(&sibling, 1, &chunks).await;
     cluster.members.feed().extend(ids(&chunks[..6]));
-    cluster.until(|| (0..2).all(|at| cluster.members.followed_to(&cluster.nodes[at]) == 6)).await;
+    cluster.until(|| (0..2).all(|node_index| cluster.members.followed_to(&cluster.nodes[node_index]) == 6)).await;
     {
         let mut feed = cluster.members.feed();
         feed.truncate(2);

@@ -40,8 +40,8 @@ fn expired_surplus_is_durably_deleted() {
         assert_eq!(opened.store.totals(), Totals { shards: 3, bytes: 300 });
         assert_eq!(opened.missing(), []);
         let surplus: BTreeSet<_> = ids(&chunks[..2]).into_iter().collect();
-        let noted = opened.store.index().surplus(None, 10).unwrap();
-        assert_eq!(noted.into_iter().collect::<BTreeSet<_>>(), surplus);
+        let surplus_in_index = opened.store.index().surplus(None, 10).unwrap();
+        assert_eq!(surplus_in_index.into_iter().collect::<BTreeSet<_>>(), surplus);
     };
     check(&opened);
     // Snapshot the index as a power failure would leave it.

@@ -44,9 +44,9 @@ struct State {
     files: BTreeMap<u64, File>,
     fault: Option<Fault>,
     /// A fault that starts after this many more writes, syncs, creations or removals.
-    later: Option<(u64, Fault)>,
+    scheduled_fault: Option<(u64, Fault)>,
     /// Blocks syncs while set.
-    held: bool,
+    syncs_blocked: bool,
     /// The number of syncs started.
     syncs: u64,
     /// Damaged segments that were renamed out of use.
@@ -58,21 +58,21 @@ struct State {
     /// The volume size, if limited.
     volume: Option<u64>,
     /// Bytes used by other processes.
-    others: u64,
+    foreign_bytes: u64,
     /// The size of the compaction reserve, if it was ever created.
     reserve: Option<u64>,
     /// Reserve bytes lent to the next segment.
-    lent: u64,
+    lent_reserve_bytes: u64,
 }
 
 impl State {
     fn space(&self) -> DiskSpace {
         let files = self.files.iter().filter(|(number, _)| !self.removed.contains(number));
-        let segments: u64 = files.map(|(_, file)| file.seen.len() as u64).sum();
-        let taken = segments + self.others + self.reserve.unwrap_or(0) + self.lent;
+        let segments: u64 = files.map(|(_, file)| file.cached.len() as u64).sum();
+        let used_bytes = segments + self.foreign_bytes + self.reserve.unwrap_or(0) + self.lent_reserve_bytes;
         let volume_bytes = self.volume.unwrap_or(UNLIMITED_BYTES);
         let is_full = self.fault == Some(Fault::Full);
-        let free_bytes = if is_full { 0 } else { volume_bytes.saturating_sub(taken) };
+        let free_bytes = if is_full { 0 } else { volume_bytes.saturating_sub(used_bytes) };
         DiskSpace { volume_bytes, free_bytes, reserve_bytes: self.reserve }
     }
 }
@@ -85,7 +85,7 @@ fn no_space() -> io::Error {
 struct File {
     durable: Vec<u8>,
     /// What reads return, including unsynced writes.
-    seen: Vec<u8>,
+    cached: Vec<u8>,
     /// Writes since the last sync.
     pending: Vec<(usize, Vec<u8>)>,
 }
@@ -94,11 +94,11 @@ struct File {
 #[derive(Clone, Default)]
 pub(crate) struct Platter(Arc<(Mutex<State>, Condvar)>);
 
-fn put(bytes: &mut Vec<u8>, at: usize, new: &[u8]) {
-    if bytes.len() < at + new.len() {
-        bytes.resize(at + new.len(), 0);
+fn put(bytes: &mut Vec<u8>, offset: usize, new: &[u8]) {
+    if bytes.len() < offset + new.len() {
+        bytes.resize(offset + new.len(), 0);
     }
-    bytes[at..at + new.len()].copy_from_slice(new);
+    bytes[offset..offset + new.len()].copy_from_slice(new);
 }
 
 impl Platter {
@@ -108,7 +108,7 @@ impl Platter {
 
     /// An independent copy of the disk, without its faults.
     pub(crate) fn fork(&self) -> Self {
-        let state = State { fault: None, later: None, held: false, ..self.state().clone() };
+        let state = State { fault: None, scheduled_fault: None, syncs_blocked: false, ..self.state().clone() };
         Self(Arc::new((Mutex::new(state), Condvar::new())))
     }
 
@@ -126,8 +126,8 @@ impl Platter {
     /// Adjusts other processes' usage so that `bytes` are free.
     pub(crate) fn leave_free(&self, bytes: u64) {
         let mut state = self.state();
-        state.others = 0;
-        state.others = state.space().free_bytes.saturating_sub(bytes);
+        state.foreign_bytes = 0;
+        state.foreign_bytes = state.space().free_bytes.saturating_sub(bytes);
     }
 
     /// Removes the reserve, as on a volume from an earlier release.
@@ -142,7 +142,7 @@ impl Platter {
     /// Sets or clears the active fault.
     pub(crate) fn fail(&self, fault: Option<Fault>) {
         let mut state = self.state();
-        (state.fault, state.later) = (fault, None);
+        (state.fault, state.scheduled_fault) = (fault, None);
     }
 
     pub(crate) fn fails(&self) -> bool {
@@ -151,16 +151,16 @@ impl Platter {
 
     /// Starts `fault` after this many more writes, syncs, creations or removals.
     pub(crate) fn fail_later(&self, operations: u64, fault: Fault) {
-        self.state().later = Some((operations, fault));
+        self.state().scheduled_fault = Some((operations, fault));
     }
 
     /// Counts an operation, and returns the active fault.
     fn due_fault(&self) -> Option<Fault> {
         let mut state = self.state();
-        match &mut state.later {
+        match &mut state.scheduled_fault {
             Some((0, fault)) => {
                 state.fault = Some(*fault);
-                state.later = None;
+                state.scheduled_fault = None;
             }
             Some((operations, _)) => *operations -= 1,
             None => {}
@@ -174,17 +174,17 @@ impl Platter {
     }
 
     /// Corrupts one byte of a segment.
-    pub(crate) fn rot(&self, segment: u64, at: u64) {
-        let at = usize::try_from(at).unwrap();
+    pub(crate) fn rot(&self, segment: u64, offset: u64) {
+        let offset = usize::try_from(offset).unwrap();
         let mut state = self.state();
         let file = state.files.get_mut(&segment).unwrap();
-        file.seen[at] ^= 0x10;
-        file.durable[at] ^= 0x10;
+        file.cached[offset] ^= 0x10;
+        file.durable[offset] ^= 0x10;
     }
 
     /// Blocks or unblocks syncs.
     pub(crate) fn hold_syncs(&self, held: bool) {
-        self.state().held = held;
+        self.state().syncs_blocked = held;
         self.0.1.notify_all();
     }
 
@@ -199,18 +199,18 @@ impl Platter {
     /// Simulates a power failure: each unsynced sector is kept or lost at random.
     pub(crate) fn lose_power(&self, rng: &mut Rng) {
         for file in self.state().files.values_mut() {
-            for (at, bytes) in std::mem::take(&mut file.pending) {
+            for (offset, bytes) in std::mem::take(&mut file.pending) {
                 let mut from = 0;
                 while from < bytes.len() {
-                    let to = ((at + from) / SECTOR + 1) * SECTOR - at;
+                    let to = ((offset + from) / SECTOR + 1) * SECTOR - offset;
                     let to = to.min(bytes.len());
                     if rng.u64(..2) == 0 {
-                        put(&mut file.durable, at + from, &bytes[from..to]);
+                        put(&mut file.durable, offset + from, &bytes[from..to]);
                     }
                     from = to;
                 }
             }
-            file.seen = file.durable.clone();
+            file.cached = file.durable.clone();
         }
     }
 }
@@ -241,13 +241,13 @@ impl Disk for Platter {
             return Err(rustix::io::Errno::MFILE.into());
         }
         let mut state = self.state();
-        let lent = std::mem::take(&mut state.lent);
+        let lent = std::mem::take(&mut state.lent_reserve_bytes);
         if bytes.saturating_sub(lent) > state.space().free_bytes {
             return Err(no_space());
         }
         let mut durable = vec![0; usize::try_from(bytes).unwrap()];
         put(&mut durable, 0, header);
-        let file = File { seen: durable.clone(), durable, pending: Vec::new() };
+        let file = File { cached: durable.clone(), durable, pending: Vec::new() };
         assert!(state.files.insert(number, file).is_none(), "{number} was there");
         Ok(OpenFile(self.clone(), number))
     }
@@ -268,7 +268,7 @@ impl Disk for Platter {
 
     fn lend_reserve(&self) -> io::Result<()> {
         let mut state = self.state();
-        state.lent = state.reserve.replace(0).unwrap_or(0);
+        state.lent_reserve_bytes = state.reserve.replace(0).unwrap_or(0);
         Ok(())
     }
 
@@ -324,7 +324,7 @@ impl Segment for OpenFile {
             bytes[last] ^= 0x10;
         }
         self.with(|file| {
-            put(&mut file.seen, offset, &bytes);
+            put(&mut file.cached, offset, &bytes);
             file.pending.push((offset, bytes));
         });
         match fault {
@@ -341,17 +341,17 @@ impl Segment for OpenFile {
             }
         }
         let offset = usize::try_from(offset).unwrap();
-        let bytes = self.with(|file| file.seen.get(offset..offset + length).map(<[u8]>::to_vec));
+        let bytes = self.with(|file| file.cached.get(offset..offset + length).map(<[u8]>::to_vec));
         bytes.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 
     fn uncache(&self, _: u64, _: u64) {}
 
     fn sync(&self) -> io::Result<()> {
-        let fault = self.0.due_fault().filter(|_| !self.0.state().held);
+        let fault = self.0.due_fault().filter(|_| !self.0.state().syncs_blocked);
         let mut state = self.0.state();
         state.syncs += 1;
-        while state.held {
+        while state.syncs_blocked {
             self.0.0.1.wait(&mut state);
         }
         // A fault may have been injected while the sync was blocked.
@@ -359,8 +359,8 @@ impl Segment for OpenFile {
         let file = state.files.get_mut(&self.1).unwrap();
         let pending = std::mem::take(&mut file.pending);
         if fault != Some(Fault::Sync) {
-            for (at, bytes) in pending {
-                put(&mut file.durable, at, &bytes);
+            for (offset, bytes) in pending {
+                put(&mut file.durable, offset, &bytes);
             }
         }
         match fault {
@@ -370,6 +370,6 @@ impl Segment for OpenFile {
     }
 
     fn length(&self) -> io::Result<u64> {
-        Ok(self.with(|file| file.seen.len() as u64))
+        Ok(self.with(|file| file.cached.len() as u64))
     }
 }

@@ -69,26 +69,26 @@ fn any_corrupt_byte_is_detected() {
     let opened = fixture.open();
     opened.put(&chunks, keep_until).unwrap();
     let totals = opened.store.totals();
-    for at in 0..RECORD_HEADER_BYTES as u64 + 40 {
+    for offset in 0..RECORD_HEADER_BYTES as u64 + 40 {
         let location = row(&opened, &chunks[1]);
         for chunk in &chunks {
             assert_eq!(opened.store.scrub(&key(chunk)).unwrap(), 72 + 40);
         }
         assert_nothing_missing(&opened);
-        fixture.platter.rot(location.segment, location.offset + at);
+        fixture.platter.rot(location.segment, location.offset + offset);
         let read = opened.store.read(&chunks[1].id()).unwrap();
-        let is_header = at < RECORD_HEADER_BYTES as u64;
-        assert_eq!(read.as_ref(), is_header.then_some(chunks[1].bytes()), "byte {at}");
+        let is_header = offset < RECORD_HEADER_BYTES as u64;
+        assert_eq!(read.as_ref(), is_header.then_some(chunks[1].bytes()), "byte {offset}");
         for chunk in &chunks {
             opened.store.scrub(&key(chunk)).unwrap();
         }
         assert_quarantined(&opened, &chunks[1]);
-        assert_eq!(opened.store.corrupt(), at + 1);
+        assert_eq!(opened.store.corrupt(), offset + 1);
         assert_eq!(opened.extend(&[chunks[1].id()], START).unwrap(), [None], "it gets no receipt");
         opened.assert_has(&[chunks[0].clone(), chunks[2].clone()]);
         // The new copy inherits the lease.
-        let again = opened.put(&chunks[1..2], START).unwrap();
-        assert_eq!(again[0].held.keep_until, keep_until);
+        let receipts = opened.put(&chunks[1..2], START).unwrap();
+        assert_eq!(receipts[0].held.keep_until, keep_until);
         assert!(!row(&opened, &chunks[1]).is_record_of(&location), "the shard is rewritten");
         assert_nothing_missing(&opened);
     }
@@ -123,8 +123,8 @@ fn quarantine_survives_restart_and_power_failure() {
         opened.close();
     }
     let opened = fixture.open();
-    let again = opened.put(&chunks[..1], START).unwrap();
-    assert_eq!(again[0].held.keep_until, START.plus_ms(9 * HOUR));
+    let receipts = opened.put(&chunks[..1], START).unwrap();
+    assert_eq!(receipts[0].held.keep_until, START.plus_ms(9 * HOUR));
     assert_nothing_missing(&opened);
     opened.close();
     let opened = fixture.open();
@@ -141,8 +141,8 @@ fn bad_sector_quarantines_only_its_chunk() {
             let chunks = [chunk(1, 500), chunk(2, 500), chunk(3, 500)];
             let opened = fixture.open();
             opened.put(&chunks, START).unwrap();
-            let at = row(&opened, &chunks[1]).offset;
-            fixture.platter.break_sector(Some((0, at + from..at + to)));
+            let offset = row(&opened, &chunks[1]).offset;
+            fixture.platter.break_sector(Some((0, offset + from..offset + to)));
             if by_scrub {
                 opened.store.scrub(&key(&chunks[1])).unwrap();
             } else if from > 0 {
@@ -168,16 +168,16 @@ fn rebuild_marks_unreadable_chunk_as_missing() {
     let chunks = [chunk(1, 500), chunk(2, 500), chunk(3, 500)];
     let opened = fixture.open();
     opened.put(&chunks, START.plus_ms(5 * HOUR)).unwrap();
-    let (at, totals) = (row(&opened, &chunks[1]).offset, opened.store.totals());
+    let (offset, totals) = (row(&opened, &chunks[1]).offset, opened.store.totals());
     opened.close();
     fixture.lose_index();
-    fixture.platter.break_sector(Some((0, at + 100..at + 101)));
+    fixture.platter.break_sector(Some((0, offset + 100..offset + 101)));
     let opened = fixture.open();
     assert_quarantined(&opened, &chunks[1]);
     opened.assert_has(&[chunks[0].clone(), chunks[2].clone()]);
     assert_eq!(opened.store.totals(), totals);
-    let again = opened.put(&chunks[1..2], START).unwrap();
-    assert_eq!(again[0].held.keep_until, START.plus_ms(5 * HOUR));
+    let receipts = opened.put(&chunks[1..2], START).unwrap();
+    assert_eq!(receipts[0].held.keep_until, START.plus_ms(5 * HOUR));
     opened.assert_has(&chunks);
     assert_eq!(opened.store.totals(), totals);
     opened.close();
@@ -206,8 +206,8 @@ fn failed_read_back_keeps_quarantine() {
     let opened = fixture.open();
     assert_quarantined(&opened, &a);
     opened.assert_has(&[b.clone(), chunk(3, 500)]);
-    let again = opened.put(std::slice::from_ref(&a), START).unwrap();
-    assert_eq!(again[0].held.keep_until, START.plus_ms(7 * HOUR));
+    let receipts = opened.put(std::slice::from_ref(&a), START).unwrap();
+    assert_eq!(receipts[0].held.keep_until, START.plus_ms(7 * HOUR));
     assert_nothing_missing(&opened);
     opened.assert_has(&[a, b]);
     opened.close();
@@ -237,8 +237,8 @@ fn quarantine_during_renewal_keeps_longer_lease() {
     assert_quarantined(&opened, &chunks[0]);
     opened.assert_has(&chunks[1..]);
     assert_eq!(row(&opened, &chunks[1]).keep_until, START.plus_ms(3 * HOUR));
-    let again = opened.put(&chunks[..1], START).unwrap();
-    assert_eq!(again[0].held.keep_until, START.plus_ms(3 * HOUR));
+    let receipts = opened.put(&chunks[..1], START).unwrap();
+    assert_eq!(receipts[0].held.keep_until, START.plus_ms(3 * HOUR));
     opened.assert_has(&chunks);
     opened.close();
 }

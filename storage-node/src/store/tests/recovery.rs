@@ -13,13 +13,13 @@ const SEEDS: u64 = 10;
 
 /// The state of a segment file beyond the point where a simulated crash cut a write short.
 #[derive(Clone, Copy, Debug)]
-enum Cut {
+enum TornTail {
     /// The file is truncated.
-    Short,
+    Truncated,
     /// The rest is zeros, as if never written.
     Zeros,
     /// The rest is garbage.
-    Rubbish,
+    Garbage,
 }
 
 /// The state of the index after the crash.
@@ -28,9 +28,9 @@ enum IndexState {
     /// Up to date, including the torn record.
     All,
     /// Missing the last flush, as after a power failure.
-    Older,
+    Stale,
     /// The index is deleted.
-    Nothing,
+    Deleted,
 }
 
 /// A volume with two chunks, and a third from a later flush as its last record.
@@ -61,24 +61,24 @@ impl Case {
         Self { volume, chunks, segment, from: location.offset, to: location.end() }
     }
 
-    fn set(&self, cut: Cut, at: u64, index_state: IndexState) {
+    fn set(&self, cut: TornTail, at: u64, index_state: IndexState) {
         let path = self.volume.segment(0);
         std::fs::write(&path, &self.segment).unwrap();
         // An earlier iteration may have created a second segment.
         let _ = std::fs::remove_file(self.volume.segment(1));
         let file = OpenOptions::new().write(true).open(path).unwrap();
-        let beyond = self.segment.len() - usize::try_from(at).unwrap();
+        let tail_bytes = self.segment.len() - usize::try_from(at).unwrap();
         match cut {
-            Cut::Short => file.set_len(at).unwrap(),
-            Cut::Zeros => file.write_all_at(&vec![0; beyond], at).unwrap(),
-            Cut::Rubbish => file.write_all_at(&vec![0xa5; beyond], at).unwrap(),
+            TornTail::Truncated => file.set_len(at).unwrap(),
+            TornTail::Zeros => file.write_all_at(&vec![0; tail_bytes], at).unwrap(),
+            TornTail::Garbage => file.write_all_at(&vec![0xa5; tail_bytes], at).unwrap(),
         }
         let index = self.volume.index();
         std::fs::remove_dir_all(&index).unwrap();
         match index_state {
             IndexState::All => copy_dir(&self.volume.0.path().join("all"), &index),
-            IndexState::Older => copy_dir(&self.volume.0.path().join("older"), &index),
-            IndexState::Nothing => {}
+            IndexState::Stale => copy_dir(&self.volume.0.path().join("older"), &index),
+            IndexState::Deleted => {}
         }
     }
 
@@ -105,7 +105,7 @@ impl Case {
     }
 }
 
-fn check_every_cut(cut: Cut, index_state: IndexState) {
+fn check_every_cut(cut: TornTail, index_state: IndexState) {
     let case = Case::new();
     for at in case.from..case.to {
         case.set(cut, at, index_state);
@@ -121,17 +121,17 @@ fn check_every_cut(cut: Cut, index_state: IndexState) {
 
 #[test]
 fn recovers_truncated_record_with_stale_index() {
-    check_every_cut(Cut::Short, IndexState::Older);
+    check_every_cut(TornTail::Truncated, IndexState::Stale);
 }
 
 #[test]
 fn recovers_zeroed_record_with_stale_index() {
-    check_every_cut(Cut::Zeros, IndexState::Older);
+    check_every_cut(TornTail::Zeros, IndexState::Stale);
 }
 
 #[test]
 fn recovers_garbage_record_without_index() {
-    check_every_cut(Cut::Rubbish, IndexState::Nothing);
+    check_every_cut(TornTail::Garbage, IndexState::Deleted);
 }
 
 /// Worse than a crash: synced bytes are gone. Their chunks count as missing.
@@ -139,7 +139,7 @@ fn recovers_garbage_record_without_index() {
 fn truncation_marks_synced_chunk_missing() {
     let case = Case::new();
     for at in case.from..case.to {
-        case.set(Cut::Short, at, IndexState::All);
+        case.set(TornTail::Truncated, at, IndexState::All);
         let opened = case.volume.open();
         assert_eq!(opened.missing(), [case.chunks[2].id()], "cut at {at}");
         opened.close();
@@ -150,8 +150,8 @@ fn truncation_marks_synced_chunk_missing() {
 #[test]
 fn intact_tail_is_reindexed_with_leases() {
     let case = Case::new();
-    for index_state in [IndexState::Older, IndexState::Nothing] {
-        case.set(Cut::Zeros, case.to, index_state);
+    for index_state in [IndexState::Stale, IndexState::Deleted] {
+        case.set(TornTail::Zeros, case.to, index_state);
         let opened = case.volume.open();
         opened.assert_has(&case.chunks);
         assert_eq!(opened.store.totals().shards, 3);
@@ -163,13 +163,13 @@ fn intact_tail_is_reindexed_with_leases() {
 
 #[test]
 fn missing_or_short_segment_is_repairable() {
-    for gone in [true, false] {
+    for is_removed in [true, false] {
         let volume = Volume::new();
         let chunks: Vec<_> = (0..30).map(|at| chunk(at, 2000)).collect();
         let opened = volume.open();
         opened.put(&chunks, START).unwrap();
         opened.close();
-        if gone {
+        if is_removed {
             std::fs::remove_file(volume.segment(1)).unwrap();
         } else {
             OpenOptions::new().write(true).open(volume.segment(1)).unwrap().set_len(5000).unwrap();
@@ -178,7 +178,7 @@ fn missing_or_short_segment_is_repairable() {
         let missing = opened.missing();
         let (lost, intact): (Vec<_>, Vec<_>) =
             chunks.iter().cloned().partition(|chunk| missing.contains(&chunk.id()));
-        assert_eq!(missing.len(), if gone { 7 } else { 5 });
+        assert_eq!(missing.len(), if is_removed { 7 } else { 5 });
         assert_eq!(lost.len(), missing.len());
         opened.assert_has(&intact);
         for chunk in &lost {
