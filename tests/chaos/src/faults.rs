@@ -58,8 +58,8 @@ impl Machine {
     }
 
     /// Environment that offsets the wall clock by `offset_ms`.
-    pub fn clock(&self, off_ms: i64) -> Settings {
-        vec![self.preload(), ("COFFER_FAULTS_CLOCK_MS".to_owned(), off_ms.to_string())]
+    pub fn clock(&self, offset_ms: i64) -> Settings {
+        vec![self.preload(), ("COFFER_FAULTS_CLOCK_MS".to_owned(), offset_ms.to_string())]
     }
 
     /// Environment in which I/O below `folder` fails as set by [`Self::fail`].
@@ -72,10 +72,10 @@ impl Machine {
     }
 
     /// Replaces the active disk faults with `failure`; `None` clears them.
-    pub fn fail(&self, how: Option<Failure>) -> Result<()> {
+    pub fn fail(&self, failure: Option<Failure>) -> Result<()> {
         let control = FaultControl::at(&self.control_file())?;
         control.set(0, 0)?;
-        how.map_or(Ok(()), |how| control.begin(how))
+        failure.map_or(Ok(()), |failure| control.begin(failure))
     }
 }
 
@@ -132,20 +132,20 @@ impl FaultControl {
     }
 
     /// Enables a disk fault, in addition to the active ones.
-    pub fn begin(&self, how: Failure) -> Result<()> {
-        if let Failure::Slow { delay_ms } = how {
+    pub fn begin(&self, failure: Failure) -> Result<()> {
+        if let Failure::Slow { delay_ms } = failure {
             self.set(16, delay_ms)?;
         }
-        self.set(0, self.flags()? | how.flag())
+        self.set(0, self.flags()? | failure.flag())
     }
 
-    pub fn end(&self, how: Failure) -> Result<()> {
-        self.set(0, self.flags()? & !how.flag())
+    pub fn end(&self, failure: Failure) -> Result<()> {
+        self.set(0, self.flags()? & !failure.flag())
     }
 
     /// Offsets the wall clock by `offset_ms`.
-    pub fn clock(&self, off_ms: i64) -> Result<()> {
-        self.set(8, off_ms.cast_unsigned())
+    pub fn clock(&self, offset_ms: i64) -> Result<()> {
+        self.set(8, offset_ms.cast_unsigned())
     }
 
     /// Redirects loopback connections to 127.0.2.1, with the source address 127.0.1.`number`, so that a proxy there can

@@ -97,11 +97,11 @@ impl Networks {
             Some(switch) => fs::read_link(namespace(switch))?,
             None => fs::read_link("/proc/self/ns/net")?,
         };
-        let (at, own) = (namespace(&child), fs::read_link("/proc/self/ns/net")?);
+        let (namespace_path, own_namespace) = (namespace(&child), fs::read_link("/proc/self/ns/net")?);
         self.holders.insert(name.to_owned(), child);
         wait_for("a network namespace", || {
-            let now = fs::read_link(&at)?;
-            Ok((now != own && now != previous).then_some(()))
+            let child_namespace = fs::read_link(&namespace_path)?;
+            Ok((child_namespace != own_namespace && child_namespace != previous).then_some(()))
         })?;
         self.ip(name, "link set lo up")
     }
@@ -109,16 +109,16 @@ impl Networks {
     /// Connects a host to a bridge on `bridge_host`.
     fn connect(
         &self,
-        at: &str,
+        bridge_host: &str,
         bridge: &str,
         (machine, interface): (&str, &str),
         address: &str,
     ) -> Result<()> {
         let holder = self.holders.get(machine).with_context(|| format!("no machine {machine}"))?;
         let pid = holder.id();
-        self.ip(at, &format!("link add to-{machine} type veth peer name {interface} netns {pid}"))?;
-        self.ip(at, &format!("link set to-{machine} master {bridge}"))?;
-        self.ip(at, &format!("link set to-{machine} up"))?;
+        self.ip(bridge_host, &format!("link add to-{machine} type veth peer name {interface} netns {pid}"))?;
+        self.ip(bridge_host, &format!("link set to-{machine} master {bridge}"))?;
+        self.ip(bridge_host, &format!("link set to-{machine} up"))?;
         self.ip(machine, &format!("address add {address} dev {interface}"))?;
         self.ip(machine, &format!("link set {interface} up"))
     }

@@ -375,12 +375,12 @@ fn permissions_api_reports_grants_and_errors() {
         assert_eq!(names, ["alice", "carol"]);
         assert_eq!(reason(&get(&channel, &bob, plan).await.unwrap_err()), "NOT_YOURS");
 
-        let past = Some(SystemTime::UNIX_EPOCH + Duration::from_secs(1));
+        let expired = Some(SystemTime::UNIX_EPOCH + Duration::from_secs(1));
         for (path, user, role, until, expected) in [
             (plan, "nobody", Reader, None, "USER_UNKNOWN"),
             (plan, "No Name", Reader, None, "NAME_INVALID"),
             (plan, "bob", pb::AccessRole::Unspecified, None, "ARGUMENT_INVALID"),
-            (plan, "bob", Reader, past, "ARGUMENT_INVALID"),
+            (plan, "bob", Reader, expired, "ARGUMENT_INVALID"),
             (plan, "alice", Reader, None, "ARGUMENT_INVALID"),
             ("/alice/nothing", "bob", Reader, None, "FILE_NOT_FOUND"),
             ("alice", "bob", Reader, None, "PATH_INVALID"),
@@ -610,7 +610,7 @@ fn revocation_stops_running_download() {
     // Wait out the first 10 seconds of access: tickets of a user revoked sooner are not revoked, but left to expire
     // (S54).
     std::thread::sleep(Duration::from_secs(11));
-    for (user, end) in [
+    for (user, revoke_args) in [
         ("bob", &["unshare", "/alice/d", "bob"][..]),
         ("carol", &["group", "remove", "team", "carol"][..]),
     ] {
@@ -618,7 +618,7 @@ fn revocation_stops_running_download() {
         let mut content = reading.stdout.take().unwrap();
         let mut first = vec![0; 1 << 20];
         std::io::Read::read_exact(&mut content, &mut first).unwrap();
-        cluster.coffer("alice", end).unwrap();
+        cluster.coffer("alice", revoke_args).unwrap();
         // Wait twice the guaranteed time, to allow for a busy machine. The ticket itself is valid for over a minute.
         std::thread::sleep(Duration::from_secs(10));
         let rest = std::io::copy(&mut content, &mut std::io::sink()).unwrap();

@@ -50,7 +50,7 @@ impl Collector {
         (collector, address)
     }
 
-    fn keep(&self, message: &impl Message) {
+    fn record(&self, message: &impl Message) {
         self.0.lock().extend(message.encode_to_vec());
     }
 }
@@ -61,7 +61,7 @@ impl TraceService for Collector {
         &self,
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
-        self.keep(request.get_ref());
+        self.record(request.get_ref());
         Ok(Response::new(ExportTraceServiceResponse::default()))
     }
 }
@@ -72,7 +72,7 @@ impl LogsService for Collector {
         &self,
         request: Request<ExportLogsServiceRequest>,
     ) -> Result<Response<ExportLogsServiceResponse>, Status> {
-        self.keep(request.get_ref());
+        self.record(request.get_ref());
         Ok(Response::new(ExportLogsServiceResponse::default()))
     }
 }
@@ -88,38 +88,38 @@ impl Canaries {
     fn add(&mut self, canary: impl AsRef<[u8]>) {
         let canary = canary.as_ref();
         assert!(canary.len() >= 12, "the canary is too short to be unique");
-        let what = String::from_utf8_lossy(canary).into_owned();
-        self.add_encoding(canary.to_vec(), &what);
+        let label = String::from_utf8_lossy(canary).into_owned();
+        self.add_encoding(canary.to_vec(), &label);
         let hex: String = canary.iter().map(|byte| format!("{byte:02x}")).collect();
-        self.add_encoding(hex.to_uppercase().into_bytes(), &what);
-        self.add_encoding(hex.into_bytes(), &what);
+        self.add_encoding(hex.to_uppercase().into_bytes(), &label);
+        self.add_encoding(hex.into_bytes(), &label);
         for alphabet in [b"+/", b"-_"] {
-            for before in 0..3 {
-                self.add_encoding(base64_inside(canary, before, alphabet), &what);
+            for offset in 0..3 {
+                self.add_encoding(base64_inside(canary, offset, alphabet), &label);
             }
         }
     }
 
-    fn add_encoding(&mut self, encoding: Vec<u8>, what: &str) {
+    fn add_encoding(&mut self, encoding: Vec<u8>, label: &str) {
         let encodings = self.encodings.entry([encoding[0], encoding[1]]).or_default();
-        encodings.push((encoding, what.to_owned()));
+        encodings.push((encoding, label.to_owned()));
     }
 
     fn found_in(&self, bytes: &[u8]) -> Option<&str> {
         // A lookup table rules out most offsets quickly.
-        let mut begins = [[false; 256]; 256];
+        let mut is_known_prefix = [[false; 256]; 256];
         for [first, second] in self.encodings.keys() {
-            begins[*first as usize][*second as usize] = true;
+            is_known_prefix[*first as usize][*second as usize] = true;
         }
         // A manual loop, because iterators are several times slower in an unoptimised build and this scans every byte
         // of every volume.
         let mut rest = bytes;
         while let [first, second, ..] = *rest {
-            if begins[first as usize][second as usize] {
+            if is_known_prefix[first as usize][second as usize] {
                 let mut encodings = self.encodings[&[first, second]].iter();
-                if let Some((_, what)) = encodings.find(|(encoding, _)| rest.starts_with(encoding))
+                if let Some((_, label)) = encodings.find(|(encoding, _)| rest.starts_with(encoding))
                 {
-                    return Some(what);
+                    return Some(label);
                 }
             }
             let [_, tail @ ..] = rest else { break };
@@ -130,23 +130,23 @@ impl Canaries {
 
     fn check(&self, location: &str, bytes: &[u8]) {
         // Skip trailing zeros, the preallocated part of a file.
-        let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
+        let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |index| index + 1);
         let found = self.found_in(&bytes[..end]);
         assert!(found.is_none(), "{} found in {location}", found.unwrap_or_default());
     }
 }
 
 /// The base64 characters that depend only on `bytes`, when `offset` other bytes precede them.
-fn base64_inside(bytes: &[u8], before: usize, last_two: &[u8; 2]) -> Vec<u8> {
+fn base64_inside(bytes: &[u8], offset: usize, last_two: &[u8; 2]) -> Vec<u8> {
     let mut alphabet: Vec<u8> = (b'A'..=b'Z').chain(b'a'..=b'z').chain(b'0'..=b'9').collect();
     alphabet.extend(last_two);
-    let padded = [vec![0; before], bytes.to_vec()].concat();
-    let digit = |at: usize| {
+    let padded = [vec![0; offset], bytes.to_vec()].concat();
+    let digit = |index: usize| {
         let bit = |number: usize| padded[number / 8] >> (7 - number % 8) & 1;
-        let value = (at * 6..at * 6 + 6).fold(0, |value, number| value << 1 | bit(number));
+        let value = (index * 6..index * 6 + 6).fold(0, |value, number| value << 1 | bit(number));
         alphabet[usize::from(value)]
     };
-    ((before * 8).div_ceil(6)..padded.len() * 8 / 6).map(digit).collect()
+    ((offset * 8).div_ceil(6)..padded.len() * 8 / 6).map(digit).collect()
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn all_files(dir: &Path, found: &mut Vec<PathBuf>) {
 }
 
 /// Exercises the command line as a user in local custody. Returns the errors that another user sees.
-fn use_the_command_line(cluster: &Cluster, canaries: &mut Canaries) -> Vec<Vec<u8>> {
+fn exercise_command_line(cluster: &Cluster, canaries: &mut Canaries) -> Vec<Vec<u8>> {
     let work = cluster.work_dir().unwrap();
     let write = |name: &str, content: &[u8]| {
         let path = work.join(name);
@@ -223,24 +223,24 @@ fn use_the_command_line(cluster: &Cluster, canaries: &mut Canaries) -> Vec<Vec<u
     coffer(&["get", "-r", "/alice/canary-synced-f00d", work.join("back").to_str().unwrap()]);
 
     // Use both correct and incorrect passwords and recovery codes.
-    let (new, newer) = (
+    let (new_password, recovered_password) = (
         write("new", b"canary-changed-password-ab12"),
         write("newer", b"canary-recovered-password-cd34"),
     );
-    coffer(&["passwd", "--new-password-file", &new]);
+    coffer(&["passwd", "--new-password-file", &new_password]);
     let code_file = write("code", code.as_bytes());
     let recover =
-        ["recover", "alice", "--json", "--code-file", &code_file, "--new-password-file", &newer];
-    let second = code_of(&cluster.coffer("alice", &recover).unwrap());
-    canaries.add(&second);
-    canaries.add(second.replace('-', ""));
-    let wrong = write("wrong", b"canary-wrong-password-ef56");
+        ["recover", "alice", "--json", "--code-file", &code_file, "--new-password-file", &recovered_password];
+    let second_code = code_of(&cluster.coffer("alice", &recover).unwrap());
+    canaries.add(&second_code);
+    canaries.add(second_code.replace('-', ""));
+    let wrong_password = write("wrong", b"canary-wrong-password-ef56");
     let rejected = |user: &str, args: &[&str]| {
         let output = cluster.run(user, args).unwrap();
         assert!(!output.status.success(), "{args:?}");
         [output.stdout, output.stderr].concat()
     };
-    rejected("thief", &["login", "alice", "--password-file", &wrong]);
+    rejected("thief", &["login", "alice", "--password-file", &wrong_password]);
     rejected("alice", &["cat", "/alice/canary-missing-6666"]);
     rejected("alice", &["put", &small, "/alice/canary-versions-6a51", "--if-version", "9"]);
     rejected("alice", &["mv", "/alice/canary-versions-6a51", "/bobby/canary-foreign-1a1a"]);
@@ -283,7 +283,7 @@ fn error_bytes(status: &Status) -> Vec<u8> {
 }
 
 /// Exercises the files API as a user in gateway custody. Returns the error messages and details.
-async fn use_the_files_api(channel: &Channel, canaries: &mut Canaries) -> Vec<Vec<u8>> {
+async fn exercise_files_api(channel: &Channel, canaries: &mut Canaries) -> Vec<Vec<u8>> {
     let mut client = FilesServiceClient::new(channel.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -302,7 +302,7 @@ async fn use_the_files_api(channel: &Channel, canaries: &mut Canaries) -> Vec<Ve
     for token in [&registered, &logged_in] {
         // The second half of a token is the key.
         let key = &token[token.len() - 64..];
-        let byte = |at| u8::from_str_radix(&key[at..at + 2], 16).unwrap();
+        let byte = |index| u8::from_str_radix(&key[index..index + 2], 16).unwrap();
         canaries.add((0..64).step_by(2).map(byte).collect::<Vec<u8>>());
     }
     let token = &logged_in;
@@ -349,10 +349,10 @@ async fn use_the_files_api(channel: &Channel, canaries: &mut Canaries) -> Vec<Ve
     let parts = parts.map(|part| pb::PutStreamRequest { part: Some(part) });
     let stream = with_token(token, futures_util::stream::iter(parts));
     client.put_stream(stream).await.unwrap();
-    let back =
+    let download =
         pb::GetStreamRequest { path: "/gwen/canary-stream-b2b2".to_owned(), ..Default::default() };
-    let mut back = client.get_stream(with_token(token, back)).await.unwrap().into_inner();
-    while back.message().await.unwrap().is_some() {}
+    let mut download = client.get_stream(with_token(token, download)).await.unwrap().into_inner();
+    while download.message().await.unwrap().is_some() {}
 
     let list = pb::FilesServiceListRequest { path: folder.clone(), ..Default::default() };
     client.list(with_token(token, list)).await.unwrap();
@@ -420,8 +420,8 @@ async fn use_the_files_api(channel: &Channel, canaries: &mut Canaries) -> Vec<Ve
         ..Default::default()
     };
     rejected(client.put(with_token(token, stale)).await.map(drop));
-    let below = format!("{notes}/canary-below-a-file-9a9a");
-    rejected(client.put(put(&below, "canary-refused-text-8282".to_owned(), "")).await.map(drop));
+    let path_below_file = format!("{notes}/canary-below-a-file-9a9a");
+    rejected(client.put(put(&path_below_file, "canary-refused-text-8282".to_owned(), "")).await.map(drop));
     let bad_token =
         with_token("canary-token-that-is-none-7c7c", get("/gwen/canary-odd-token-5858"));
     rejected(client.get(bad_token).await.map(drop));
@@ -513,11 +513,11 @@ fn servers_leak_no_secrets() {
     let mut cluster = Cluster::start_with_env(0, &settings).unwrap();
     let mut canaries = Canaries::default();
     let mut locations: Vec<(String, Vec<u8>)> = Vec::new();
-    for error in use_the_command_line(&cluster, &mut canaries) {
+    for error in exercise_command_line(&cluster, &mut canaries) {
         locations.push(("what the command line was told".to_owned(), error));
     }
     let errors = runtime.block_on(async {
-        use_the_files_api(&channel(&cluster, &cluster.address), &mut canaries).await
+        exercise_files_api(&channel(&cluster, &cluster.address), &mut canaries).await
     });
     for error in errors {
         locations.push(("an error of the files API".to_owned(), error));
@@ -536,7 +536,7 @@ fn servers_leak_no_secrets() {
     assert!(exported.len() > 10_000, "the collector got {} bytes", exported.len());
     locations.push(("what was exported".to_owned(), exported));
 
-    let (mut stored_bytes, mut knows_users, mut audited) = (0, 0, false);
+    let (mut stored_bytes, mut files_with_user_name, mut audited) = (0, 0, false);
     for name in cluster.processes().unwrap() {
         let mut found = Vec::new();
         all_files(&cluster.cluster_dir().join(&name), &mut found);
@@ -552,7 +552,7 @@ fn servers_leak_no_secrets() {
                 assert!(!flushed || name.starts_with("storage"), "{display_path} is compressed");
                 let mut user = Canaries::default();
                 user.add_encoding(b"gwen".to_vec(), "a user's name");
-                knows_users += usize::from(user.found_in(&bytes).is_some());
+                files_with_user_name += usize::from(user.found_in(&bytes).is_some());
             }
             audited |= display_path.ends_with("audit.jsonl") && !bytes.is_empty();
             locations.push((display_path, bytes));
@@ -562,6 +562,6 @@ fn servers_leak_no_secrets() {
         canaries.check(location, bytes);
     }
     assert!(stored_bytes > 3 * 2_600_000, "the servers do not even keep three copies");
-    assert!(knows_users >= 3, "positive control failed: the user name was not found");
+    assert!(files_with_user_name >= 3, "positive control failed: the user name was not found");
     assert!(audited, "there is no audit log");
 }

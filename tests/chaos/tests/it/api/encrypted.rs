@@ -87,7 +87,7 @@ fn gateway_rejects_invalid_requests() {
             ("of a session nobody opened", unknown_proof.clone(), "SESSION_CLOSED"),
         ];
         let mut directory = DirectoryServiceClient::new(channel.clone());
-        for (what, proof, expected) in rows {
+        for (case, proof, expected) in rows {
             let request = with_proof(
                 pb::IssueWriteTicketRequest { inode: Bytes::from_static(&[1; 16]), bytes: 1 },
                 &proof,
@@ -96,14 +96,14 @@ fn gateway_rejects_invalid_requests() {
             assert_eq!(
                 (rejected.code(), reason(&rejected).as_str()),
                 (Code::Unauthenticated, expected),
-                "{what}"
+                "{case}"
             );
         }
-        let bare = Request::new(pb::IssueWriteTicketRequest {
+        let without_proof = Request::new(pb::IssueWriteTicketRequest {
             inode: Bytes::from_static(&[1; 16]),
             bytes: 1,
         });
-        let rejected = directory.issue_write_ticket(bare).await.unwrap_err();
+        let rejected = directory.issue_write_ticket(without_proof).await.unwrap_err();
         assert_eq!(reason(&rejected), "SESSION_PROOF_INVALID");
 
         // Oversized requests and invalid chunk IDs.
@@ -156,7 +156,7 @@ fn internal_ports_require_client_certificate() {
     let cluster = Cluster::start().unwrap();
     let status: serde_json::Value =
         serde_json::from_str(&cluster.coffer("alice", &["status", "--json"]).unwrap()).unwrap();
-    let address = |of: &serde_json::Value| of["address"].as_str().unwrap().to_owned();
+    let address = |server: &serde_json::Value| server["address"].as_str().unwrap().to_owned();
     let member = address(&status["members"][0]);
     let node = address(&status["nodes"][0]);
     let client_address = status["nodes"][0]["client_address"].as_str().unwrap().to_owned();

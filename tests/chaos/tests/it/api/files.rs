@@ -67,8 +67,8 @@ pub(crate) async fn put(
 
 pub(crate) async fn get(channel: &Channel, token: &str, path: &str) -> Result<String, Status> {
     let request = pb::GetRequest { path: path.to_owned(), as_text: true, ..Default::default() };
-    let got = files(channel).get(with_token(token, request)).await?.into_inner();
-    match got.content {
+    let response = files(channel).get(with_token(token, request)).await?.into_inner();
+    match response.content {
         Some(pb::get_response::Content::Text(text)) => Ok(text),
         _ => panic!("no text"),
     }
@@ -142,9 +142,9 @@ fn file_lifecycle_in_gateway_custody() {
         let mut client = files(&channel);
 
         // Directories and puts.
-        let deep =
+        let mkdir_request =
             pb::MakeDirectoryRequest { path: "/alice/a/b".to_owned(), parents: true, base: None };
-        client.make_directory(with_token(&token, deep)).await.unwrap();
+        client.make_directory(with_token(&token, mkdir_request)).await.unwrap();
         assert_eq!(put(&channel, &token, "/alice/a/b/notes", "first").await.unwrap(), 1);
         assert_eq!(put(&channel, &token, "/alice/a/b/notes", "second").await.unwrap(), 2);
         assert_eq!(get(&channel, &token, "/alice/a/b/notes").await.unwrap(), "second");
@@ -198,14 +198,14 @@ fn file_lifecycle_in_gateway_custody() {
             ..pb::RemoveRequest::default()
         };
         client.remove(with_token(&token, request_all)).await.unwrap();
-        let gone = get(&channel, &token, "/alice/a/b/notes").await.unwrap_err();
-        assert_eq!((gone.code(), reason(&gone)), (Code::NotFound, "FILE_NOT_FOUND".to_owned()));
-        let back = pb::RestoreRequest {
+        let not_found_error = get(&channel, &token, "/alice/a/b/notes").await.unwrap_err();
+        assert_eq!((not_found_error.code(), reason(&not_found_error)), (Code::NotFound, "FILE_NOT_FOUND".to_owned()));
+        let undelete = pb::RestoreRequest {
             path: "/alice/a".to_owned(),
             version: 0,
             ..pb::RestoreRequest::default()
         };
-        client.restore(with_token(&token, back)).await.unwrap();
+        client.restore(with_token(&token, undelete)).await.unwrap();
 
         // Move, copy, find, stat and list.
         let (from, to) = ("/alice/a/b".to_owned(), "/alice/moved".to_owned());
@@ -362,7 +362,7 @@ fn uploads_keep_mtime_and_return_digest() {
 
 fn hex(digits: &str) -> Vec<u8> {
     let pairs = (0..digits.len()).step_by(2);
-    pairs.map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap()).collect()
+    pairs.map(|position| u8::from_str_radix(&digits[position..position + 2], 16).unwrap()).collect()
 }
 
 /// The caller gets a new session, and all earlier ones end.
@@ -406,7 +406,7 @@ fn multipart_and_streamed_uploads_round_trip() {
         let channel = channel(&cluster, &cluster.address);
         let token = register(&channel, "alice").await;
         let mut client = files(&channel);
-        let content: Vec<u8> = (0..5_500_000u32).map(|at| (at / 7 % 251) as u8).collect();
+        let content: Vec<u8> = (0..5_500_000u32).map(|position| (position / 7 % 251) as u8).collect();
 
         let start =
             pb::StartUploadRequest { path: "/alice/pieces".to_owned(), ..Default::default() };
@@ -417,25 +417,25 @@ fn multipart_and_streamed_uploads_round_trip() {
             offset: offset as u64,
             data: Bytes::copy_from_slice(&content[offset..(offset + count).min(content.len())]),
         };
-        let mut at = 0;
-        while at < content.len() {
-            let written = client.write_upload(with_token(&token, piece(at, 1_300_001))).await;
-            let again = client.write_upload(with_token(&token, piece(at, 1_300_001))).await;
+        let mut position = 0;
+        while position < content.len() {
+            let written = client.write_upload(with_token(&token, piece(position, 1_300_001))).await;
+            let repeated = client.write_upload(with_token(&token, piece(position, 1_300_001))).await;
             let next = written.unwrap().into_inner().next_offset;
-            assert_eq!(again.unwrap().into_inner().next_offset, next, "a repeated part is ignored");
-            at = next as usize;
+            assert_eq!(repeated.unwrap().into_inner().next_offset, next, "a repeated part is ignored");
+            position = next as usize;
         }
         let gap = pb::WriteUploadRequest { offset: content.len() as u64 + 1, ..piece(0, 1) };
         let rejected = client.write_upload(with_token(&token, gap)).await.unwrap_err();
         assert_eq!(reason(&rejected), "UPLOAD_GAP");
-        let nothing = get(&channel, &token, "/alice/pieces").await.unwrap_err();
-        assert_eq!(nothing.code(), Code::NotFound, "not there before it is finished");
+        let not_found_error = get(&channel, &token, "/alice/pieces").await.unwrap_err();
+        assert_eq!(not_found_error.code(), Code::NotFound, "not there before it is finished");
         let finish = |length: usize| pb::FinishUploadRequest {
             upload_id: upload_id.clone(),
             length: Some(length as u64),
         };
-        let short = client.finish_upload(with_token(&token, finish(17))).await.unwrap_err();
-        assert_eq!(reason(&short), "UPLOAD_INCOMPLETE");
+        let incomplete_error = client.finish_upload(with_token(&token, finish(17))).await.unwrap_err();
+        assert_eq!(reason(&incomplete_error), "UPLOAD_INCOMPLETE");
         for _ in 0..2 {
             let done =
                 client.finish_upload(with_token(&token, finish(content.len()))).await.unwrap();
@@ -447,15 +447,15 @@ fn multipart_and_streamed_uploads_round_trip() {
         let start = pb::StartUploadRequest { path: "/alice/nothing".to_owned(), ..start };
         let upload = client.start_upload(with_token(&token, start.clone())).await.unwrap();
         let upload_id = upload.into_inner().upload_id;
-        let some = pb::WriteUploadRequest {
+        let write_request = pb::WriteUploadRequest {
             upload_id: upload_id.clone(),
             offset: 0,
             data: Bytes::from_static(b"some"),
         };
-        client.write_upload(with_token(&token, some.clone())).await.unwrap();
+        client.write_upload(with_token(&token, write_request.clone())).await.unwrap();
         let abort = pb::AbortUploadRequest { upload_id };
         client.abort_upload(with_token(&token, abort)).await.unwrap();
-        let rejected = client.write_upload(with_token(&token, some)).await.unwrap_err();
+        let rejected = client.write_upload(with_token(&token, write_request)).await.unwrap_err();
         assert_eq!(reason(&rejected), "UPLOAD_UNKNOWN");
 
         // Streamed upload and download.
@@ -469,11 +469,11 @@ fn multipart_and_streamed_uploads_round_trip() {
         parts.extend(content.chunks(1_000_003).map(|chunk| pb::PutStreamRequest {
             part: Some(Part::Data(Bytes::copy_from_slice(chunk))),
         }));
-        let broken = [parts.clone(), vec![pb::PutStreamRequest { part: None }]].concat();
+        let malformed_parts = [parts.clone(), vec![pb::PutStreamRequest { part: None }]].concat();
         let stream = |parts: Vec<pb::PutStreamRequest>| {
             with_token(&token, futures_util::stream::iter(parts))
         };
-        let rejected = client.put_stream(stream(broken)).await.unwrap_err();
+        let rejected = client.put_stream(stream(malformed_parts)).await.unwrap_err();
         assert_eq!(reason(&rejected), "STREAM_MALFORMED");
         let put = client.put_stream(stream(parts)).await.unwrap().into_inner().file.unwrap();
         assert_eq!((put.version, put.length), (1, content.len() as u64));
@@ -507,10 +507,10 @@ fn multipart_and_streamed_uploads_round_trip() {
         let rejected = client.get(with_token(&token, request_all.clone())).await.unwrap_err();
         assert_eq!(reason(&rejected), "CONTENT_TOO_LARGE");
         let part = pb::GetRequest { offset: 1_048_570, length: 100, ..request_all };
-        let got = client.get(with_token(&token, part)).await.unwrap().into_inner();
+        let response = client.get(with_token(&token, part)).await.unwrap().into_inner();
         let data =
             pb::get_response::Content::Data(Bytes::copy_from_slice(&content[1_048_570..1_048_670]));
-        assert!(got.content == Some(data));
+        assert!(response.content == Some(data));
     });
 }
 
@@ -519,40 +519,40 @@ fn multipart_and_streamed_uploads_round_trip() {
 fn token_works_on_any_gateway_until_logout() {
     let mut cluster = Cluster::start().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let (token, second) = runtime.block_on(async {
-        let first = channel(&cluster, &cluster.address);
-        let token = register(&first, "alice").await;
-        put(&first, &token, "/alice/file", "content").await.unwrap();
+    let (token, second_token) = runtime.block_on(async {
+        let first_gateway = channel(&cluster, &cluster.address);
+        let token = register(&first_gateway, "alice").await;
+        put(&first_gateway, &token, "/alice/file", "content").await.unwrap();
         let gateway = Gateway::start(&cluster);
-        let other = channel(&cluster, &gateway.address);
-        wait_for_gateway(&other).await;
-        assert_eq!(get(&other, &token, "/alice/file").await.unwrap(), "content");
+        let second_gateway = channel(&cluster, &gateway.address);
+        wait_for_gateway(&second_gateway).await;
+        assert_eq!(get(&second_gateway, &token, "/alice/file").await.unwrap(), "content");
 
         // Each login has its own session, and ending one does not affect the other.
-        let second = login(&other, "alice", "canary-password-of-alice-31d6").await.unwrap();
-        assert_ne!(second, token);
-        assert_eq!(get(&first, &second, "/alice/file").await.unwrap(), "content");
-        (token, second)
+        let second_token = login(&second_gateway, "alice", "canary-password-of-alice-31d6").await.unwrap();
+        assert_ne!(second_token, token);
+        assert_eq!(get(&first_gateway, &second_token, "/alice/file").await.unwrap(), "content");
+        (token, second_token)
     });
     cluster.stop().unwrap();
     cluster.start_again().unwrap();
     runtime.block_on(async {
-        let first = channel(&cluster, &cluster.address);
-        assert_eq!(get(&first, &token, "/alice/file").await.unwrap(), "content");
+        let first_gateway = channel(&cluster, &cluster.address);
+        assert_eq!(get(&first_gateway, &token, "/alice/file").await.unwrap(), "content");
         let gateway = Gateway::start(&cluster);
-        let other = channel(&cluster, &gateway.address);
-        wait_for_gateway(&other).await;
-        assert_eq!(get(&other, &token, "/alice/file").await.unwrap(), "content");
+        let second_gateway = channel(&cluster, &gateway.address);
+        wait_for_gateway(&second_gateway).await;
+        assert_eq!(get(&second_gateway, &token, "/alice/file").await.unwrap(), "content");
 
-        files(&other).logout(with_token(&token, pb::LogoutRequest {})).await.unwrap();
+        files(&second_gateway).logout(with_token(&token, pb::LogoutRequest {})).await.unwrap();
         // One gateway has evicted the session. The other still caches it, but the cluster rejects it.
-        for channel in [&other, &first, &first] {
+        for channel in [&second_gateway, &first_gateway, &first_gateway] {
             let rejected = get(channel, &token, "/alice/file").await.unwrap_err();
             assert_eq!(rejected.code(), Code::Unauthenticated, "{rejected:?}");
             let reason = reason(&rejected);
             assert!(["TOKEN_UNKNOWN", "SESSION_ENDED"].contains(&reason.as_str()), "{reason}");
         }
-        assert_eq!(get(&first, &second, "/alice/file").await.unwrap(), "content");
+        assert_eq!(get(&first_gateway, &second_token, "/alice/file").await.unwrap(), "content");
     });
 }
 
@@ -601,12 +601,12 @@ fn files_api_rejects_invalid_requests() {
             let rejected = login(&channel, name, password).await.unwrap_err();
             assert_eq!(reason(&rejected), expected, "{name}");
         }
-        let again = pb::RegisterRequest {
+        let duplicate_registration = pb::RegisterRequest {
             name: "alice".to_owned(),
             password: "another".to_owned(),
             invite: String::new(),
         };
-        let rejected = files(&channel).register(again).await.unwrap_err();
+        let rejected = files(&channel).register(duplicate_registration).await.unwrap_err();
         assert_eq!(reason(&rejected), "NAME_TAKEN");
 
         // Registration is open. An invite is accepted as `coffer order invite` prints it.
@@ -670,7 +670,7 @@ fn slow_downloads_do_not_block_others() {
             let parts = std::iter::once(Part::Start(start)).chain(data);
             parts.map(|part| pb::PutStreamRequest { part: Some(part) }).collect::<Vec<_>>()
         };
-        let (mut tokens, mut held) = (Vec::new(), Vec::new());
+        let (mut tokens, mut stalled_streams) = (Vec::new(), Vec::new());
         for name in ["ann", "ben", "cat", "dan"] {
             let slow = channel(&cluster, &cluster.address);
             let token = register(&slow, name).await;
@@ -681,11 +681,11 @@ fn slow_downloads_do_not_block_others() {
             for _ in 0..STREAMS {
                 let request = pb::GetStreamRequest { path: path.clone(), ..Default::default() };
                 // Use a separate connection, because a stalled stream blocks others on the same one.
-                let own = channel(&cluster, &cluster.address);
-                let stream = files(&own).get_stream(with_token(&token, request)).await;
+                let dedicated_channel = channel(&cluster, &cluster.address);
+                let stream = files(&dedicated_channel).get_stream(with_token(&token, request)).await;
                 let mut stream = stream.unwrap().into_inner();
                 stream.message().await.unwrap().unwrap();
-                held.push(stream);
+                stalled_streams.push(stream);
             }
             let request = pb::GetStreamRequest { path, ..Default::default() };
             let rejected = files(&slow).get_stream(with_token(&token, request)).await.unwrap_err();
@@ -698,10 +698,10 @@ fn slow_downloads_do_not_block_others() {
         tokens.push(("eve", eve));
         for (name, token) in &tokens {
             let path = format!("/{name}/small");
-            let got = tokio::time::timeout(WAIT_TIMEOUT, get(&other, token, &path)).await;
-            assert_eq!(got.expect("the read must not time out").unwrap(), "small");
+            let response = tokio::time::timeout(WAIT_TIMEOUT, get(&other, token, &path)).await;
+            assert_eq!(response.expect("the read must not time out").unwrap(), "small");
         }
-        drop(held);
+        drop(stalled_streams);
     });
 }
 
@@ -741,7 +741,7 @@ fn servers_store_no_plaintext() {
     all_files(&cluster.cluster_dir(), &mut found);
     let key = &token[token.len() - 64..];
     let key_bytes: Vec<u8> =
-        (0..64).step_by(2).map(|at| u8::from_str_radix(&key[at..at + 2], 16).unwrap()).collect();
+        (0..64).step_by(2).map(|position| u8::from_str_radix(&key[position..position + 2], 16).unwrap()).collect();
     let canaries: [&[u8]; 10] = [
         b"canary-folder-07aa",
         b"canary-name-5d1f",
@@ -757,12 +757,12 @@ fn servers_store_no_plaintext() {
     let mut audited = false;
     for path in found {
         let bytes = fs::read(&path).unwrap();
-        let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1);
+        let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |position| position + 1);
         let has = |part: &[u8]| bytes[..end].windows(part.len()).any(|window| window == part);
         audited |= has(b"/coffer.v1.FilesService/Put");
         for canary in canaries {
-            let shown = String::from_utf8_lossy(canary);
-            assert!(!has(canary), "{shown} is in plaintext in {}", path.display());
+            let canary_text = String::from_utf8_lossy(canary);
+            assert!(!has(canary), "{canary_text} is in plaintext in {}", path.display());
         }
     }
     assert!(audited, "the calls are in an audit log");

@@ -18,23 +18,23 @@ fn concurrent_puts_succeed_without_starving_others() {
     let cluster = Cluster::start().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        let busy = channel(&cluster, &cluster.address);
-        let (alice, bob) = (register(&busy, "alice").await, register(&busy, "bob").await);
-        let other = channel(&cluster, &cluster.address);
-        put(&other, &bob, "/bob/file", "content").await.unwrap();
+        let alice_channel = channel(&cluster, &cluster.address);
+        let (alice, bob) = (register(&alice_channel, "alice").await, register(&alice_channel, "bob").await);
+        let bob_channel = channel(&cluster, &cluster.address);
+        put(&bob_channel, &bob, "/bob/file", "content").await.unwrap();
 
         let done = AtomicUsize::new(0);
         let puts = (0..PUTS).map(async |number| {
-            assert_eq!(put(&busy, &alice, &format!("/alice/{number}"), "x").await.unwrap(), 1);
+            assert_eq!(put(&alice_channel, &alice, &format!("/alice/{number}"), "x").await.unwrap(), 1);
             done.fetch_add(1, Ordering::Relaxed);
         });
         let other_read = async {
-            assert_eq!(get(&other, &bob, "/bob/file").await.unwrap(), "content");
+            assert_eq!(get(&bob_channel, &bob, "/bob/file").await.unwrap(), "content");
             done.load(Ordering::Relaxed)
         };
         let (_, done_before) = tokio::join!(join_all(puts), other_read);
         assert!(done_before < PUTS / 2, "bob was served after {done_before} puts of alice");
-        assert_eq!(list(&busy, &alice, "/alice").await.unwrap().len(), PUTS);
+        assert_eq!(list(&alice_channel, &alice, "/alice").await.unwrap().len(), PUTS);
     });
 }
 

@@ -69,8 +69,8 @@ async fn register(channel: &Channel) -> String {
 
 async fn content(channel: &Channel, token: &str, path: &str) -> Vec<u8> {
     let request = pb::GetRequest { path: path.to_owned(), ..Default::default() };
-    let got = FilesServiceClient::new(channel.clone()).get(with_token(token, request)).await;
-    match got.unwrap().into_inner().content {
+    let response = FilesServiceClient::new(channel.clone()).get(with_token(token, request)).await;
+    match response.unwrap().into_inner().content {
         Some(pb::get_response::Content::Data(data)) => data.to_vec(),
         _ => panic!("no bytes"),
     }
@@ -86,18 +86,18 @@ fn newer_client_is_served_or_rejected() {
         let channel = channel(&cluster, &cluster.address);
         let token = register(&channel).await;
         let method = "/coffer.v1.FilesService/Put";
-        let later = FuturePut {
+        let future_put = FuturePut {
             path: "/alice/file".to_owned(),
             data: Some(Bytes::from_static(b"what was put")),
             torrent: None,
             labels: BTreeMap::from([("colour".to_owned(), 7)]),
         };
-        let put: pb::PutResponse = call(&channel, &token, method, later.clone()).await.unwrap();
+        let put: pb::PutResponse = call(&channel, &token, method, future_put.clone()).await.unwrap();
         assert_eq!(put.file.unwrap().version, 1);
         assert_eq!(content(&channel, &token, "/alice/file").await, b"what was put");
 
         let unknown_content =
-            FuturePut { data: None, torrent: Some("magnet:".to_owned()), ..later };
+            FuturePut { data: None, torrent: Some("magnet:".to_owned()), ..future_put };
         let rejected = call::<_, pb::PutResponse>(&channel, &token, method, unknown_content)
             .await
             .unwrap_err();

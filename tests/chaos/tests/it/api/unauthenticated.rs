@@ -239,10 +239,10 @@ fn every_port_rejects_unauthenticated_calls() {
             Some(proof) => with_proof((), proof),
             None => Request::new(()),
         };
-        let closed = closed_token(&gateway).await;
+        let logged_out_token = closed_token(&gateway).await;
 
         for (path, auth) in &auth_by_path {
-            for (what, proof) in &proofs {
+            for (credential, proof) in &proofs {
                 let result = call(&gateway, path, request(proof)).await;
                 let code = result.as_ref().err().map_or(Code::Ok, Status::code);
                 let is_expected = match auth {
@@ -256,7 +256,7 @@ fn every_port_rejects_unauthenticated_calls() {
                     RequiredAuth::Ticket => matches!(code, Code::Ok | Code::Unauthenticated),
                     RequiredAuth::Internal => code == Code::Unimplemented,
                 };
-                assert!(is_expected, "{path} at the gateway with {what}: {result:?}");
+                assert!(is_expected, "{path} at the gateway with {credential}: {result:?}");
 
                 // A storage node's client port serves only chunk calls.
                 let result = call(&node, path, request(proof)).await;
@@ -268,10 +268,10 @@ fn every_port_rejects_unauthenticated_calls() {
                     Some("grpc.health.v1.Health") => true,
                     _ => code == Code::Unimplemented,
                 };
-                assert!(is_expected, "{path} at a storage node with {what}: {result:?}");
+                assert!(is_expected, "{path} at a storage node with {credential}: {result:?}");
             }
             if *auth == RequiredAuth::Token {
-                for token in ["rubbish", &closed] {
+                for token in ["rubbish", &logged_out_token] {
                     let rejected = call(&gateway, path, with_token(token, ())).await.unwrap_err();
                     assert_eq!(rejected.code(), Code::Unauthenticated, "{path}: {rejected:?}");
                 }
@@ -307,7 +307,7 @@ fn every_port_rejects_unauthenticated_calls() {
     let protected = auth_by_path
         .iter()
         .filter(|(_, auth)| !matches!(auth, RequiredAuth::Anonymous | RequiredAuth::Ticket));
-    let wanted: BTreeSet<&String> = protected.map(|(path, _)| path).collect();
+    let expected_methods: BTreeSet<&String> = protected.map(|(path, _)| path).collect();
     let found = coffer_chaos::wait_for("an audit event for each rejection", || {
         let text = std::fs::read_to_string(&log)?;
         let lines = text.lines().filter_map(|line| serde_json::from_str(line).ok());
@@ -315,7 +315,7 @@ fn every_port_rejects_unauthenticated_calls() {
             .filter(|line: &serde_json::Value| line["decision"] != "allowed")
             .filter_map(|line| line["method"].as_str().map(str::to_owned))
             .collect();
-        Ok(wanted.iter().all(|path| rejected.contains(*path)).then_some(()))
+        Ok(expected_methods.iter().all(|path| rejected.contains(*path)).then_some(()))
     });
     found.unwrap();
 }

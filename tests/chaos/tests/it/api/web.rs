@@ -16,8 +16,8 @@ use tokio_rustls::TlsConnector;
 use crate::api::encrypted::channel;
 use crate::api::files::{Gateway, wait_for_gateway};
 
-const PAGE: &str = "https://files.example.org";
-const SETTING: &str = "COFFER_GATEWAY__WEB_ORIGINS";
+const ALLOWED_ORIGIN: &str = "https://files.example.org";
+const WEB_ORIGINS_VARIABLE: &str = "COFFER_GATEWAY__WEB_ORIGINS";
 
 /// Registers a user over gRPC-Web on HTTP/1.1, and returns the raw response.
 async fn register(cluster: &Cluster, address: &str, name: &str) -> std::io::Result<String> {
@@ -31,7 +31,7 @@ async fn register(cluster: &Cluster, address: &str, name: &str) -> std::io::Resu
     let message = pb::RegisterRequest { name, password, invite: String::new() }.encode_to_vec();
     let length = u32::try_from(message.len()).unwrap();
     let head = format!(
-        "POST /coffer.v1.FilesService/Register HTTP/1.1\r\nhost: {address}\r\norigin: {PAGE}\r\n\
+        "POST /coffer.v1.FilesService/Register HTTP/1.1\r\nhost: {address}\r\norigin: {ALLOWED_ORIGIN}\r\n\
          content-type: application/grpc-web+proto\r\ncontent-length: {}\r\nconnection: close\r\n\r\n",
         message.len() + 5
     );
@@ -45,13 +45,13 @@ async fn register(cluster: &Cluster, address: &str, name: &str) -> std::io::Resu
 #[test]
 fn configured_origin_can_use_grpc_web() {
     let cluster = Cluster::start().unwrap();
-    let web_gateway = Gateway::start_with_env(&cluster, &[(SETTING, PAGE)]);
+    let web_gateway = Gateway::start_with_env(&cluster, &[(WEB_ORIGINS_VARIABLE, ALLOWED_ORIGIN)]);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         wait_for_gateway(&channel(&cluster, &web_gateway.address)).await;
         let response = register(&cluster, &web_gateway.address, "alice").await.unwrap();
         assert!(response.starts_with("HTTP/1.1 200"), "{response}");
-        assert!(response.contains(&format!("access-control-allow-origin: {PAGE}")), "{response}");
+        assert!(response.contains(&format!("access-control-allow-origin: {ALLOWED_ORIGIN}")), "{response}");
         assert!(response.contains("coffer_") && response.contains("grpc-status:0"), "{response}");
         let response = register(&cluster, &cluster.address, "bob").await;
         assert!(response.is_err(), "the other gateway speaks gRPC alone: {response:?}");
@@ -62,7 +62,7 @@ fn configured_origin_can_use_grpc_web() {
 fn invalid_origin_fails_startup() {
     let cluster = Cluster::start().unwrap();
     let mut gateway =
-        Gateway::start_with_env(&cluster, &[(SETTING, "https://files.example.org/app")]);
+        Gateway::start_with_env(&cluster, &[(WEB_ORIGINS_VARIABLE, "https://files.example.org/app")]);
     assert!(!gateway.child.wait().unwrap().success());
     let stderr = fs::read_to_string(cluster.cluster_dir().join("second-gateway-errors")).unwrap();
     assert!(stderr.contains("web_origins") && stderr.contains("without a path"), "{stderr}");

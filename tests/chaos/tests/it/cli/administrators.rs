@@ -66,15 +66,15 @@ fn changes_require_administrator_quorum() {
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let work = cluster.work_dir().unwrap();
     let fixture = Fixture { work, cluster };
-    let first = fixture.cluster.cluster_dir().join("secret");
-    let (second, second_key) = fixture.key("second");
-    let (third, third_key) = fixture.key("third");
+    let first_admin = fixture.cluster.cluster_dir().join("secret");
+    let (second_admin, second_key) = fixture.key("second");
+    let (third_admin, third_key) = fixture.key("third");
     assert_eq!(fixture.key("third").1, third_key);
 
-    let (code, _, stderr) = fixture.run_as(&second, &["order", "quota", "1M"]);
+    let (code, _, stderr) = fixture.run_as(&second_admin, &["order", "quota", "1M"]);
     assert!(code == Some(1) && stderr.contains("not an administrator key"), "{code:?} {stderr}");
-    fixture.run_ok_as(&first, &["admin", "add", &second_key]);
-    fixture.run_ok_as(&first, &["admin", "add", &third_key, "--quorum", "2"]);
+    fixture.run_ok_as(&first_admin, &["admin", "add", &second_key]);
+    fixture.run_ok_as(&first_admin, &["admin", "add", &third_key, "--quorum", "2"]);
     let (_, list, _) = fixture.run(&["admin", "list", "--json"]);
     let list: Value = serde_json::from_str(&list).unwrap();
     assert_eq!(
@@ -84,19 +84,19 @@ fn changes_require_administrator_quorum() {
 
     // The second administrator proposes a storage node, which is rejected until the third signs.
     let node = fixture.file("node");
-    let (code, out, stderr) = fixture.run_as(&second, &["node", "add", "--sign-to", &node]);
+    let (code, out, stderr) = fixture.run_as(&second_admin, &["node", "add", "--sign-to", &node]);
     assert!(code == Some(16) && stderr.contains("1 of 2"), "{code:?} {out}{stderr}");
     assert_eq!(fixture.nodes().len(), 3);
     let (code, _, stderr) = fixture.submit(&node);
     assert!(code == Some(6) && stderr.contains("1 of 2 administrators"), "{code:?} {stderr}");
-    let (code, _, stderr) = fixture.run_as(&second, &["admin", "sign", &node, "--yes"]);
+    let (code, _, stderr) = fixture.run_as(&second_admin, &["admin", "sign", &node, "--yes"]);
     assert!(code == Some(6) && stderr.contains("has already signed"), "{code:?} {stderr}");
-    let (code, out, stderr) = fixture.run_as(&third, &["admin", "sign", &node]);
+    let (code, out, stderr) = fixture.run_as(&third_admin, &["admin", "sign", &node]);
     assert!(
         code == Some(1) && out.contains("add storage node"),
         "not asked: {code:?} {out}{stderr}"
     );
-    let output = fixture.run_ok_as(&third, &["admin", "sign", &node, "--yes"]);
+    let output = fixture.run_ok_as(&third_admin, &["admin", "sign", &node, "--yes"]);
     assert!(output.contains("storage node") && output.contains(&second_key), "{output}");
     let (code, _, stderr) = fixture.submit(&node);
     assert_eq!(code, Some(0), "{stderr}");
@@ -108,16 +108,16 @@ fn changes_require_administrator_quorum() {
     let (code, _, stderr) = fixture.submit(&node);
     assert!(code == Some(5) && stderr.contains("already been applied"), "{code:?} {stderr}");
     // A layout needs only one administrator.
-    fixture.run_ok_as(&third, &["layout", "apply"]);
+    fixture.run_ok_as(&third_admin, &["layout", "apply"]);
 
     // A quota proposal, which `admin show` describes.
     let quota = fixture.file("quota");
     let args = ["order", "quota", "--user", "alice", "1M", "--sign-to", &quota];
-    assert_eq!(fixture.run_as(&first, &args).0, Some(16));
+    assert_eq!(fixture.run_as(&first_admin, &args).0, Some(16));
     let (code, output, stderr) = fixture.run(&["admin", "show", &quota]);
     assert_eq!(code, Some(0), "{stderr}");
     assert!(output.contains("alice") && output.contains("1 MiB (1048576 bytes)"), "{output}");
-    fixture.run_ok_as(&second, &["admin", "sign", &quota, "--yes"]);
+    fixture.run_ok_as(&second_admin, &["admin", "sign", &quota, "--yes"]);
     let (code, _, stderr) = fixture.submit(&quota);
     assert_eq!(code, Some(0), "{stderr}");
     let large = fixture.file("large");
@@ -126,42 +126,42 @@ fn changes_require_administrator_quorum() {
     assert_eq!(rejected.status.code(), Some(6), "{}", String::from_utf8_lossy(&rejected.stderr));
 
     // A proposal that was altered after signing.
-    let changed = fixture.file("changed");
+    let tampered = fixture.file("changed");
     let retention = fixture.file("retention");
     let args = ["order", "retention", "1d", "--sign-to", &retention];
-    assert_eq!(fixture.run_as(&first, &args).0, Some(16));
+    assert_eq!(fixture.run_as(&first_admin, &args).0, Some(16));
     let mut bytes = std::fs::read(&retention).unwrap();
-    let at = bytes.windows(8).position(|it| it == 86_400_000u64.to_le_bytes()).unwrap();
-    bytes[at] ^= 1;
-    std::fs::write(&changed, bytes).unwrap();
-    let (code, _, stderr) = fixture.run_as(&second, &["admin", "sign", &changed, "--yes"]);
+    let offset = bytes.windows(8).position(|it| it == 86_400_000u64.to_le_bytes()).unwrap();
+    bytes[offset] ^= 1;
+    std::fs::write(&tampered, bytes).unwrap();
+    let (code, _, stderr) = fixture.run_as(&second_admin, &["admin", "sign", &tampered, "--yes"]);
     assert!(
         code == Some(11) && stderr.contains("does not match this proposal"),
         "{code:?} {stderr}"
     );
 
     // The third administrator signs an order, and is removed before it is submitted.
-    fixture.run_ok_as(&third, &["admin", "sign", &retention, "--yes"]);
+    fixture.run_ok_as(&third_admin, &["admin", "sign", &retention, "--yes"]);
     let removal = fixture.file("removal");
     // The third administrator signed the current layout, so another must re-sign it first.
     let args = ["admin", "remove", &third_key[..12], "--sign-to", &removal];
-    let (code, _, stderr) = fixture.run_as(&first, &args);
+    let (code, _, stderr) = fixture.run_as(&first_admin, &args);
     assert!(code == Some(1) && stderr.contains("layout apply --re-sign"), "{code:?} {stderr}");
-    fixture.run_ok_as(&second, &["layout", "apply", "--anew", "--wait"]);
-    assert_eq!(fixture.run_as(&first, &args).0, Some(16));
-    fixture.run_ok_as(&second, &["admin", "sign", &removal, "--yes"]);
+    fixture.run_ok_as(&second_admin, &["layout", "apply", "--anew", "--wait"]);
+    assert_eq!(fixture.run_as(&first_admin, &args).0, Some(16));
+    fixture.run_ok_as(&second_admin, &["admin", "sign", &removal, "--yes"]);
     let stale = fixture.file("stale");
     let args = ["admin", "quorum", "1", "--sign-to", &stale];
-    assert_eq!(fixture.run_as(&second, &args).0, Some(16));
+    assert_eq!(fixture.run_as(&second_admin, &args).0, Some(16));
     let (code, _, stderr) = fixture.submit(&removal);
     assert_eq!(code, Some(0), "{stderr}");
     let (code, _, stderr) = fixture.submit(&retention);
     assert!(code == Some(6) && stderr.contains("1 of 2 administrators"), "{code:?} {stderr}");
-    let (code, _, stderr) = fixture.run_as(&third, &["admin", "sign", &retention, "--yes"]);
+    let (code, _, stderr) = fixture.run_as(&third_admin, &["admin", "sign", &retention, "--yes"]);
     assert!(code == Some(1) && stderr.contains("not an administrator key"), "{code:?} {stderr}");
-    let (code, _, stderr) = fixture.run_as(&first, &["admin", "sign", &stale, "--yes"]);
+    let (code, _, stderr) = fixture.run_as(&first_admin, &["admin", "sign", &stale, "--yes"]);
     assert!(code == Some(5) && stderr.contains("create a new proposal"), "{code:?} {stderr}");
-    let output = fixture.run_ok_as(&second, &["admin", "sign", &retention, "--yes"]);
+    let output = fixture.run_ok_as(&second_admin, &["admin", "sign", &retention, "--yes"]);
     assert!(output.contains("not an administrator; ignored"), "{output}");
     let (code, _, stderr) = fixture.submit(&retention);
     assert_eq!(code, Some(0), "{stderr}");

@@ -13,7 +13,7 @@ fn json(cluster: &Cluster, user: &str, args: &[&str]) -> Value {
 }
 
 /// Each finding as `RULE SUBJECT STATE`, sorted.
-fn listed(findings: &Value) -> Vec<String> {
+fn summarise_findings(findings: &Value) -> Vec<String> {
     let text =
         |it: &Value| ["rule", "subject", "state"].map(|key| it[key].as_str().unwrap()).join(" ");
     let mut all: Vec<String> = findings.as_array().unwrap().iter().map(text).collect();
@@ -52,13 +52,13 @@ fn decoy_survives_rename_and_leader_change() {
     change_leader(&cluster, "alice");
 
     cluster.coffer("bob", &["ls", "-l", "/team"]).unwrap();
-    assert_eq!(listed(&json(&cluster, "alice", &["alerts"])), [""; 0]);
+    assert_eq!(summarise_findings(&json(&cluster, "alice", &["alerts"])), [""; 0]);
     cluster.coffer("bob", &["cat", "/team/passwords"]).unwrap();
     alice(&["group", "remove", "team", "bob"]);
     let findings = json(&cluster, "alice", &["alerts"]);
-    assert_eq!(listed(&findings), ["watched user bob active"]);
+    assert_eq!(summarise_findings(&findings), ["watched user bob active"]);
     assert!(findings[0]["network"].is_null(), "only administrators see other users' addresses");
-    assert_eq!(listed(&json(&cluster, "bob", &["alerts"])), [""; 0]);
+    assert_eq!(summarise_findings(&json(&cluster, "bob", &["alerts"])), [""; 0]);
     let id = findings[0]["id"].as_str().unwrap();
     let output = alice(&["alerts", id, "--save", evidence.to_str().unwrap()]);
     assert!(
@@ -74,7 +74,7 @@ fn decoy_survives_rename_and_leader_change() {
     assert_eq!(code("alice", &["alerts", "expect", "000000000000", "--admin-key", &admin]), 3);
     alice(&["alerts", "expect", id, "--for", "1d", "--admin-key", &admin]);
     let expected = ["protection_lowered cluster active", "watched user bob expected"];
-    assert_eq!(listed(&json(&cluster, "alice", &["alerts", "--admin-key", &admin])), expected);
+    assert_eq!(summarise_findings(&json(&cluster, "alice", &["alerts", "--admin-key", &admin])), expected);
     cluster.stop().unwrap();
 
     // Replaying the saved logs yields the same findings, even with a damaged line.
@@ -95,14 +95,14 @@ fn decoy_survives_rename_and_leader_change() {
     fs::write(&file, format!("\u{feff}{}\r\n", lines.join("\r\n"))).unwrap();
     let detect =
         |paths: &[&str]| cluster.run("alice", &[&["--json", "detect"], paths].concat()).unwrap();
-    let (joined, apart) = (
+    let (from_merged_file, from_member_logs) = (
         detect(&[file.to_str().unwrap()]),
         detect(&folders.iter().map(|it| it.to_str().unwrap()).collect::<Vec<_>>()),
     );
-    assert!(String::from_utf8(joined.stderr).unwrap().contains("file:3: skipped"));
-    assert_eq!(joined.stdout, apart.stdout);
-    assert_eq!(detect(&[file.to_str().unwrap(); 2]).stdout, apart.stdout, "copies count once");
-    let replayed = listed(&serde_json::from_slice(&joined.stdout).unwrap());
+    assert!(String::from_utf8(from_merged_file.stderr).unwrap().contains("file:3: skipped"));
+    assert_eq!(from_merged_file.stdout, from_member_logs.stdout);
+    assert_eq!(detect(&[file.to_str().unwrap(); 2]).stdout, from_member_logs.stdout, "copies count once");
+    let replayed = summarise_findings(&serde_json::from_slice(&from_merged_file.stdout).unwrap());
     assert_eq!(replayed, ["protection_lowered cluster active", "watched user bob active"]);
 
     cluster.start_again().unwrap();
@@ -110,11 +110,11 @@ fn decoy_survives_rename_and_leader_change() {
         json(&cluster, "alice", &[&["alerts"], args, &["--admin-key", &admin]].concat())
     };
     // A new leader may need a few seconds to fetch the newest findings.
-    wait_for("both findings", || Ok((listed(&as_admin(&[])) == expected).then_some(()))).unwrap();
+    wait_for("both findings", || Ok((summarise_findings(&as_admin(&[])) == expected).then_some(()))).unwrap();
     as_admin(&["unexpect", id]);
     let log = ["audit", "log", "--action", "expect_finding", "--admin-key", &admin];
     assert!(cluster.coffer("alice", &log).unwrap().contains("unexpect_finding"));
-    assert_eq!(listed(&as_admin(&[]))[1], "watched user bob active");
+    assert_eq!(summarise_findings(&as_admin(&[]))[1], "watched user bob active");
     assert_eq!(as_admin(&["decoys"])[0]["id"], *decoy);
     as_admin(&["unwatch", &decoy]);
     assert_eq!(as_admin(&["decoys"]), Value::Array(Vec::new()));
@@ -143,7 +143,7 @@ fn printed_restore_command_undoes_ransomware() {
     let undo = warning.lines().find_map(|line| line.strip_prefix("  coffer ")).expect(&warning);
     let findings = json(&cluster, "alice", &["alerts"]);
     assert_eq!(
-        (listed(&findings), &findings[0]["count"]),
+        (summarise_findings(&findings), &findings[0]["count"]),
         (vec!["encrypted user alice active".to_owned()], &30.into())
     );
 
@@ -188,7 +188,7 @@ fn client_reports_rolled_back_cluster() {
     assert_eq!(rejected.status.code(), Some(10));
     let findings = wait_for("the finding", || {
         let findings =
-            listed(&json(&cluster, "operator", &["alerts", "--admin-key", &admin(&cluster)]));
+            summarise_findings(&json(&cluster, "operator", &["alerts", "--admin-key", &admin(&cluster)]));
         Ok(Some(findings).filter(|findings| !findings.is_empty()))
     });
     assert_eq!(findings.unwrap(), ["rolled_back user alice active"]);
@@ -196,8 +196,8 @@ fn client_reports_rolled_back_cluster() {
     let message = String::from_utf8(rejected.stderr).unwrap();
     let file = message.split("(evidence: ").nth(1).and_then(|rest| rest.split(')').next());
     let file = file.unwrap_or_else(|| panic!("{message}"));
-    let proven = json(&cluster, "anybody", &["proof", "show", file]);
-    assert_eq!(proven["suspects"].as_array().unwrap().len(), 3, "{proven}");
+    let evidence_report = json(&cluster, "anybody", &["proof", "show", file]);
+    assert_eq!(evidence_report["suspects"].as_array().unwrap().len(), 3, "{evidence_report}");
     let mut forged = fs::read(file).unwrap();
     *forged.last_mut().unwrap() ^= 1;
     fs::write(file, forged).unwrap();

@@ -160,17 +160,17 @@ fn every_op_kind_is_audited() {
         let is_logged = |verb: &&str| rows.iter().any(|row| row["action"] == **verb);
         Op::VERBS.into_iter().filter(|verb| *verb != "stage" && !is_logged(verb)).collect()
     };
-    let mut last = BTreeSet::new();
+    let mut missing_verbs = BTreeSet::new();
     let found = wait_for("a line of each kind of change", || {
-        last = missing(&json(&cluster, "bob", &["--all", "--admin", &admin]));
-        Ok(last.is_empty().then_some(()))
+        missing_verbs = missing(&json(&cluster, "bob", &["--all", "--admin", &admin]));
+        Ok(missing_verbs.is_empty().then_some(()))
     });
-    found.unwrap_or_else(|error| panic!("{error}: {last:?}"));
+    found.unwrap_or_else(|error| panic!("{error}: {missing_verbs:?}"));
 
     let shared = json(&cluster, "bob", &["--all", "--admin", &admin, "--action", "share"]);
-    let people: Vec<usize> =
+    let access_list_sizes: Vec<usize> =
         shared.iter().map(|row| row["people"].as_array().unwrap().len()).collect();
-    assert_eq!(people, [2, 1, 2, 2], "bob came, went and joined a group, and everybody came");
+    assert_eq!(access_list_sizes, [2, 1, 2, 2], "bob came, went and joined a group, and everybody came");
 }
 
 /// Invalid queries and unreachable members are errors, not empty results. A file name cannot spoof the address column.
@@ -198,13 +198,13 @@ fn incomplete_audit_results_are_reported() {
     let verify = || cluster.run("alice", &["audit", "log", "--verify", "--admin", &admin]).unwrap();
     assert!(verify().status.success());
     cluster.signal("metadata-2", Signal::STOP).unwrap();
-    let named = wait_for("the member that is missing", || {
-        let checked = verify();
-        let text = String::from_utf8(checked.stderr)?;
-        Ok((checked.status.code() == Some(9) && text.contains(": unreachable")).then_some(()))
+    let unreachable_reported = wait_for("the member that is missing", || {
+        let verification = verify();
+        let text = String::from_utf8(verification.stderr)?;
+        Ok((verification.status.code() == Some(9) && text.contains(": unreachable")).then_some(()))
     });
     cluster.signal("metadata-2", Signal::CONT).unwrap();
-    named.unwrap();
+    unreachable_reported.unwrap();
 }
 
 /// Verification detects a changed or removed line in a member's audit file.
@@ -233,27 +233,27 @@ fn verify_detects_tampered_events() {
 
     cluster.start_again().unwrap();
     let verify = ["audit", "log", "--verify", "--admin", &admin];
-    let checked = cluster.run("alice", &verify).unwrap();
-    assert!(checked.status.success(), "{checked:?}");
+    let verification = cluster.run("alice", &verify).unwrap();
+    assert!(verification.status.success(), "{verification:?}");
     cluster.stop().unwrap();
 
-    let now = fs::read_to_string(&file).unwrap();
-    assert!(now.starts_with(&written), "the audit file is append-only");
-    for (what, changed) in [
-        ("a changed line", now.replace("\"create\"", "\"list\"")),
+    let intact_log = fs::read_to_string(&file).unwrap();
+    assert!(intact_log.starts_with(&written), "the audit file is append-only");
+    for (case, changed) in [
+        ("a changed line", intact_log.replace("\"create\"", "\"list\"")),
         (
             "a line less",
-            now.lines()
+            intact_log.lines()
                 .filter(|line| !line.contains("\"create\""))
                 .fold(String::new(), |text, line| text + line + "\n"),
         ),
     ] {
         fs::write(&file, changed).unwrap();
         cluster.start_again().unwrap();
-        let checked = cluster.run("alice", &verify).unwrap();
-        assert_eq!(checked.status.code(), Some(10), "{what}: {checked:?}");
+        let verification = cluster.run("alice", &verify).unwrap();
+        assert_eq!(verification.status.code(), Some(10), "{case}: {verification:?}");
         cluster.stop().unwrap();
-        fs::write(&file, &now).unwrap();
+        fs::write(&file, &intact_log).unwrap();
     }
 }
 

@@ -23,10 +23,10 @@ fn invalid_commands_return_stable_exit_codes() {
     cluster.coffer("alice", &["put", file, "/alice/file"]).unwrap();
     cluster.coffer("alice", &["mkdir", "-p", "/alice/dir/below"]).unwrap();
 
-    let long = format!("/alice/{}", "x".repeat(256));
+    let too_long_path = format!("/alice/{}", "x".repeat(256));
     let rows: &[(&[&str], i32)] = &[
         // Invalid paths.
-        (&["put", file, &long], 11),
+        (&["put", file, &too_long_path], 11),
         (&["put", file, "/alice/../bobby/x"], 11),
         (&["put", file, "/alice/./x"], 11),
         (&["put", file, "alice/x"], 11),
@@ -81,17 +81,17 @@ fn account_errors_return_stable_exit_codes() {
     let cluster = Cluster::start().unwrap();
     let work = cluster.work_dir().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
-    let wrong = work.join("wrong");
-    fs::write(&wrong, "not the password").unwrap();
-    let wrong = wrong.to_str().unwrap();
+    let wrong_password = work.join("wrong");
+    fs::write(&wrong_password, "not the password").unwrap();
+    let wrong_password = wrong_password.to_str().unwrap();
 
-    let output = cluster.run("other", &["login", "alice", "--password-file", wrong]).unwrap();
+    let output = cluster.run("other", &["login", "alice", "--password-file", wrong_password]).unwrap();
     assert_eq!(output.status.code(), Some(7), "{}", error_of(&output));
-    let known = error_of(&output);
-    let output = cluster.run("other", &["login", "nobody", "--password-file", wrong]).unwrap();
+    let existing_user_error = error_of(&output);
+    let output = cluster.run("other", &["login", "nobody", "--password-file", wrong_password]).unwrap();
     assert_eq!(output.status.code(), Some(7), "{}", error_of(&output));
     // The error does not reveal whether the user exists.
-    assert_eq!(error_of(&output).replace("nobody", "alice"), known);
+    assert_eq!(error_of(&output).replace("nobody", "alice"), existing_user_error);
 
     let output = cluster.run("other", &["register", "alice"]).unwrap();
     assert_eq!(output.status.code(), Some(4), "{}", error_of(&output));
@@ -132,13 +132,13 @@ fn foreign_volume_is_rejected() {
     first.stop().unwrap();
     second.stop().unwrap();
     for name in ["storage-1", "metadata-1"] {
-        let (ours, foreign) = (
+        let (own_volume, foreign) = (
             first.cluster_dir().join(name).join("data"),
             second.cluster_dir().join(name).join("data"),
         );
-        let aside = first.cluster_dir().join(name).join("aside");
-        fs::rename(&ours, &aside).unwrap();
-        fs::rename(&foreign, &ours).unwrap();
+        let saved_volume = first.cluster_dir().join(name).join("aside");
+        fs::rename(&own_volume, &saved_volume).unwrap();
+        fs::rename(&foreign, &own_volume).unwrap();
         let role = name.split('-').next().unwrap();
         let output = Command::new(coffer_binary().unwrap())
             .args([role, "--config"])
@@ -149,8 +149,8 @@ fn foreign_volume_is_rejected() {
         let error = error_of(&output);
         assert!(!output.status.success(), "{name}");
         assert!(error.contains("cluster"), "{name}: {error}");
-        fs::rename(&ours, &foreign).unwrap();
-        fs::rename(&aside, &ours).unwrap();
+        fs::rename(&own_volume, &foreign).unwrap();
+        fs::rename(&saved_volume, &own_volume).unwrap();
     }
     // Both clusters still start.
     first.start_again().unwrap();

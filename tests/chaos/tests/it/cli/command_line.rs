@@ -23,18 +23,18 @@ fn basic_commands_work_end_to_end() {
     fs::set_permissions(tree.join("docs/small.txt"), fs::Permissions::from_mode(0o640)).unwrap();
     fs::set_permissions(tree.join("docs/empty"), fs::Permissions::from_mode(0o711)).unwrap();
     symlink("docs/small.txt", tree.join("link")).unwrap();
-    let tree_text = tree.to_str().unwrap();
-    cluster.coffer("alice", &["put", "-r", tree_text, "/alice/tree"]).unwrap();
+    let tree_path = tree.to_str().unwrap();
+    cluster.coffer("alice", &["put", "-r", tree_path, "/alice/tree"]).unwrap();
     let listing = cluster.coffer("alice", &["ls", "/alice/tree"]).unwrap();
     assert_eq!(listing.lines().collect::<Vec<_>>(), ["docs/", "link@", "zero"]);
 
-    let back = work.join("back");
-    let back_text = back.to_str().unwrap();
-    cluster.coffer("alice", &["get", "-r", "/alice/tree", back_text]).unwrap();
-    assert_eq!(fs::read(back.join("docs/größe.bin")).unwrap(), vec![7u8; 3_000_000]);
-    assert_eq!(fs::read_link(back.join("link")).unwrap().to_str(), Some("docs/small.txt"));
+    let downloaded = work.join("back");
+    let downloaded_path = downloaded.to_str().unwrap();
+    cluster.coffer("alice", &["get", "-r", "/alice/tree", downloaded_path]).unwrap();
+    assert_eq!(fs::read(downloaded.join("docs/größe.bin")).unwrap(), vec![7u8; 3_000_000]);
+    assert_eq!(fs::read_link(downloaded.join("link")).unwrap().to_str(), Some("docs/small.txt"));
     for name in ["docs/small.txt", "docs/empty", "zero", "docs"] {
-        let (old, new) = (tree.join(name).metadata().unwrap(), back.join(name).metadata().unwrap());
+        let (old, new) = (tree.join(name).metadata().unwrap(), downloaded.join(name).metadata().unwrap());
         assert_eq!(old.permissions().mode(), new.permissions().mode(), "{name}");
         assert_eq!(old.modified().unwrap(), new.modified().unwrap(), "{name}");
     }
@@ -98,24 +98,24 @@ fn tree_find_du_and_df_report_contents() {
     let lines = |args: &[&str]| -> Vec<String> {
         coffer(args).lines().map(|line| line.trim().to_owned()).collect()
     };
-    let drawn = "/alice/tree\n├── notes.txt\n├── photos/\n│   └── 2026/\n│       ├── Sea.JPG\n\
+    let expected_tree = "/alice/tree\n├── notes.txt\n├── photos/\n│   └── 2026/\n│       ├── Sea.JPG\n\
                  │       └── sky.jpg\n└── zlink@\n2 directories, 4 files\n";
-    assert_eq!(coffer(&["tree", "/alice/tree"]), drawn);
+    assert_eq!(coffer(&["tree", "/alice/tree"]), expected_tree);
     let shallow = "/\n└── alice/\n    └── tree/\n2 directories, 0 files\n";
     assert_eq!(coffer(&["tree", "-L", "2"]), shallow);
 
     assert_eq!(lines(&["find", "--name", "*.jpg"]), ["/alice/tree/photos/2026/sky.jpg"]);
-    let both = ["/alice/tree/photos/2026/Sea.JPG", "/alice/tree/photos/2026/sky.jpg"];
-    assert_eq!(lines(&["find", "/alice", "-i", "--name", "s*.jpg"]), both);
+    let both_photos = ["/alice/tree/photos/2026/Sea.JPG", "/alice/tree/photos/2026/sky.jpg"];
+    assert_eq!(lines(&["find", "/alice", "-i", "--name", "s*.jpg"]), both_photos);
     assert_eq!(lines(&["find", "--type", "l"]), ["/alice/tree/zlink"]);
-    assert_eq!(lines(&["find", "--min-size", "71"]), both[..1]);
+    assert_eq!(lines(&["find", "--min-size", "71"]), both_photos[..1]);
     assert_eq!(lines(&["find", "--type", "f", "--max-size", "7"]), ["/alice/tree/notes.txt"]);
     let rejected = cluster.run("alice", &["find", "--name", "[a"]).unwrap();
     assert_eq!(rejected.status.code(), Some(11), "{rejected:?}");
 
     assert_eq!(lines(&["du", "-s", "/alice/tree"]), ["5086  /alice/tree"]);
-    let sums = ["5070  /alice/tree/photos/2026", "5070  /alice/tree/photos", "5086  /alice/tree"];
-    assert_eq!(lines(&["du", "/alice/tree"]), sums);
+    let expected_sizes = ["5070  /alice/tree/photos/2026", "5070  /alice/tree/photos", "5086  /alice/tree"];
+    assert_eq!(lines(&["du", "/alice/tree"]), expected_sizes);
     assert_eq!(lines(&["du", "/alice/tree/notes.txt"]), ["7  /alice/tree/notes.txt"]);
     let space: serde_json::Value = serde_json::from_str(&coffer(&["df", "--json"])).unwrap();
     let nodes = space["nodes"].as_array().unwrap();
@@ -137,28 +137,28 @@ fn recovery_code_resets_password() {
         let value: serde_json::Value = serde_json::from_str(&out).unwrap();
         value["recovery_code"].as_str().unwrap().to_owned()
     };
-    let first = code_of(cluster.coffer("alice", &["register", "alice", "--json"]).unwrap());
-    let other = code_of(cluster.coffer("bob", &["register", "bob", "--json"]).unwrap());
+    let first_code = code_of(cluster.coffer("alice", &["register", "alice", "--json"]).unwrap());
+    let bob_code = code_of(cluster.coffer("bob", &["register", "bob", "--json"]).unwrap());
     let note = file("note", "kept");
     cluster.coffer("alice", &["put", &note, "/alice/note"]).unwrap();
 
-    let (new, newer) = (file("new", "quite another one\n"), file("newer", "one more"));
+    let (new, third_password) = (file("new", "quite another one\n"), file("newer", "one more"));
     let recover = |user: &str, code: &str, password: &str| {
         let code = file("code", code);
         let args =
             ["recover", user, "--json", "--code-file", &code, "--new-password-file", password];
         cluster.run("elsewhere", &args).unwrap()
     };
-    assert_eq!(recover("alice", &other, &new).status.code(), Some(7), "another user's code");
-    assert_eq!(recover("alice", &first[1..], &new).status.code(), Some(11), "not a code");
-    assert_eq!(recover("nobody", &first, &new).status.code(), Some(3), "no such user");
+    assert_eq!(recover("alice", &bob_code, &new).status.code(), Some(7), "another user's code");
+    assert_eq!(recover("alice", &first_code[1..], &new).status.code(), Some(11), "not a code");
+    assert_eq!(recover("nobody", &first_code, &new).status.code(), Some(3), "no such user");
     // A failed attempt has changed nothing.
     cluster.coffer("alice", &["login", "alice"]).unwrap();
 
-    let done = recover("alice", &first.to_lowercase(), &new);
-    assert!(done.status.success(), "{done:?}");
-    let second = code_of(String::from_utf8(done.stdout).unwrap());
-    assert_ne!(first, second);
+    let recovered = recover("alice", &first_code.to_lowercase(), &new);
+    assert!(recovered.status.success(), "{recovered:?}");
+    let second_code = code_of(String::from_utf8(recovered.stdout).unwrap());
+    assert_ne!(first_code, second_code);
     assert_eq!(cluster.coffer("elsewhere", &["cat", "/alice/note"]).unwrap(), "kept");
     assert_eq!(
         cluster.run("alice", &["cat", "/alice/note"]).unwrap().status.code(),
@@ -166,16 +166,16 @@ fn recovery_code_resets_password() {
         "S30"
     );
     assert_eq!(cluster.run("alice", &["login", "alice"]).unwrap().status.code(), Some(7));
-    assert_eq!(recover("alice", &first, &newer).status.code(), Some(7), "the previous code");
+    assert_eq!(recover("alice", &first_code, &third_password).status.code(), Some(7), "the previous code");
     cluster.coffer("elsewhere", &["login", "alice", "--password-file", &new]).unwrap();
-    assert!(recover("alice", &second, &newer).status.success());
-    cluster.coffer("elsewhere", &["login", "alice", "--password-file", &newer]).unwrap();
+    assert!(recover("alice", &second_code, &third_password).status.success());
+    cluster.coffer("elsewhere", &["login", "alice", "--password-file", &third_password]).unwrap();
     assert_eq!(cluster.coffer("elsewhere", &["cat", "/alice/note"]).unwrap(), "kept");
 
     // Replacing only the recovery code revokes the old code and keeps sessions open.
     let new_code = cluster.coffer("bob", &["passwd", "--new-code", "--json"]).unwrap();
     cluster.coffer("bob", &["ls", "/bob"]).unwrap();
-    assert_eq!(recover("bob", &other, &new).status.code(), Some(7), "the code that was seen");
+    assert_eq!(recover("bob", &bob_code, &new).status.code(), Some(7), "the code that was seen");
     assert!(recover("bob", &code_of(new_code), &new).status.success());
 }
 
@@ -195,7 +195,7 @@ fn new_keys_end_only_other_sessions() {
     for user in ["alice", "bob"] {
         cluster.coffer(user, &["register", user, "--password-file", &first]).unwrap();
     }
-    let (note, new, newer) =
+    let (note, new, third_password) =
         (file("note", "kept"), file("new", "another"), file("newer", "a third"));
     cluster.coffer("alice", &["mkdir", "/alice/d"]).unwrap();
     cluster.coffer("alice", &["put", &note, "/alice/d/note"]).unwrap();
@@ -208,7 +208,7 @@ fn new_keys_end_only_other_sessions() {
 
     let before = cluster.coffer("bob", &["fingerprint", "alice"]).unwrap();
     let args =
-        ["passwd", "--new-keys", "--json", "--password-file", &new, "--new-password-file", &newer];
+        ["passwd", "--new-keys", "--json", "--password-file", &new, "--new-password-file", &third_password];
     let output: serde_json::Value =
         serde_json::from_str(&cluster.coffer("alice", &args).unwrap()).unwrap();
     assert!(output["recovery_code"].is_string(), "{output}");
@@ -228,20 +228,20 @@ fn old_password_fails_after_change() {
     let cluster = Cluster::start().unwrap();
     let work = cluster.work_dir().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
-    let (new, wrong) = (work.join("new"), work.join("wrong"));
+    let (new, wrong_password) = (work.join("new"), work.join("wrong"));
     fs::write(&new, "quite another one\n").unwrap();
-    fs::write(&wrong, "not it").unwrap();
-    let (new, wrong) = (new.to_str().unwrap(), wrong.to_str().unwrap());
+    fs::write(&wrong_password, "not it").unwrap();
+    let (new, wrong_password) = (new.to_str().unwrap(), wrong_password.to_str().unwrap());
     let note = work.join("note");
     fs::write(&note, "kept").unwrap();
     cluster.coffer("alice", &["put", note.to_str().unwrap(), "/alice/note"]).unwrap();
 
-    let rejected = ["passwd", "--password-file", wrong, "--new-password-file", new];
+    let rejected = ["passwd", "--password-file", wrong_password, "--new-password-file", new];
     assert_eq!(cluster.run("alice", &rejected).unwrap().status.code(), Some(7));
     cluster.coffer("alice", &["passwd", "--new-password-file", new]).unwrap();
     // The current session continues, and new logins need the new password.
     assert_eq!(cluster.coffer("alice", &["cat", "/alice/note"]).unwrap(), "kept");
-    let old = cluster.run("elsewhere", &["login", "alice", "--password-file", wrong]).unwrap();
+    let old = cluster.run("elsewhere", &["login", "alice", "--password-file", wrong_password]).unwrap();
     assert_eq!(old.status.code(), Some(7));
     assert_eq!(cluster.run("alice", &["login", "alice"]).unwrap().status.code(), Some(7));
     cluster.coffer("elsewhere", &["login", "alice", "--password-file", new]).unwrap();

@@ -80,22 +80,22 @@ fn commands_accept_common_input() {
     fs::write(work.join("password"), "\u{feff}four plain words\r\n").unwrap();
     let register_args = ["register", "bob", "--password-file", &at("password")];
     cluster.coffer("bob", &register_args).unwrap();
-    let mut typed = cluster.command("bob", &["login", "bob"]).unwrap();
-    let typed = typed.env("COFFER_PASSWORD", "four plain words").output().unwrap();
-    assert!(typed.status.success(), "{typed:?}");
+    let mut env_login = cluster.command("bob", &["login", "bob"]).unwrap();
+    let env_login = env_login.env("COFFER_PASSWORD", "four plain words").output().unwrap();
+    assert!(env_login.status.success(), "{env_login:?}");
     // Checking a password leaves no session behind: there are only those of one registration and two logins.
     fs::write(work.join("new"), "five other plain words here\r\n").unwrap();
     let files = ["--password-file", &at("password"), "--new-password-file", &at("new")];
     cluster.coffer("bob", &[&["passwd", "--keep-sessions"], &files[..]].concat()).unwrap();
     cluster.coffer("elsewhere", &["login", "bob", "--password-file", &at("new")]).unwrap();
     // Session details reach the audit log after a short delay.
-    let open = wait_for("all three sessions", || {
-        let open = cluster.coffer("elsewhere", &["--json", "session", "list"])?;
-        let open: Vec<Value> = serde_json::from_str(&open)?;
-        let has_details = open.iter().all(|session| session["program"].is_string());
-        Ok((has_details && open.len() >= 3).then_some(open.len()))
+    let sessions = wait_for("all three sessions", || {
+        let sessions = cluster.coffer("elsewhere", &["--json", "session", "list"])?;
+        let sessions: Vec<Value> = serde_json::from_str(&sessions)?;
+        let has_details = sessions.iter().all(|session| session["program"].is_string());
+        Ok((has_details && sessions.len() >= 3).then_some(sessions.len()))
     });
-    assert_eq!(open.unwrap(), 3);
+    assert_eq!(sessions.unwrap(), 3);
 }
 
 /// A moved cluster directory still starts, even if its configuration has absolute paths.
@@ -152,12 +152,12 @@ fn closed_output_pipes_do_not_crash_commands() {
     // The directory is in use, so a second `coffer dev` fails, with the same status if its standard error is closed.
     let expected = command().output().unwrap().status;
     let (_, closed) = std::io::pipe().unwrap();
-    let unread = command().stderr(closed).status().unwrap();
+    let status_with_closed_stderr = command().stderr(closed).status().unwrap();
 
     kill_process(Pid::from_child(&dev), Signal::INT).unwrap();
     assert!(dev.wait().unwrap().success() && is_ready);
     assert!(!expected.success());
-    assert_eq!(unread, expected);
+    assert_eq!(status_with_closed_stderr, expected);
 }
 
 /// Names with control characters round-trip, and listings escape them, so they cannot inject terminal sequences or
@@ -178,7 +178,7 @@ fn control_characters_in_names_round_trip() {
     coffer(&["put", "-r", &at("odd"), "/alice/odd"]);
     let listed = coffer(&["ls", "/alice/odd"]);
     assert_eq!(listed.lines().count(), names.len(), "{listed:?}");
-    assert!(listed.chars().all(|shown| shown == '\n' || !shown.is_control()), "{listed:?}");
+    assert!(listed.chars().all(|character| character == '\n' || !character.is_control()), "{listed:?}");
     let listed: Value = serde_json::from_str(&coffer(&["--json", "ls", "/alice/odd"])).unwrap();
     let listed: BTreeSet<&str> =
         listed.as_array().unwrap().iter().filter_map(|entry| entry["name"].as_str()).collect();
@@ -190,9 +190,9 @@ fn control_characters_in_names_round_trip() {
         assert_eq!(fs::read(work.join("back").join(name).join(name)).unwrap(), name.as_bytes());
     }
     coffer(&["sync", "--yes", "--delete", &at("back"), "/alice/odd"]);
-    let again = cluster.run("alice", &["--json", "sync", "--delete", "/alice/odd", &at("odd")]);
-    let sum: Value = serde_json::from_slice(&again.unwrap().stdout).unwrap();
-    assert_eq!((&sum["unchanged"], &sum["failed"]), (&10.into(), &0.into()), "{sum}");
+    let second_sync = cluster.run("alice", &["--json", "sync", "--delete", "/alice/odd", &at("odd")]);
+    let summary: Value = serde_json::from_slice(&second_sync.unwrap().stdout).unwrap();
+    assert_eq!((&summary["unchanged"], &summary["failed"]), (&10.into(), &0.into()), "{summary}");
 }
 
 #[test]
@@ -339,10 +339,10 @@ fn waits_and_ended_sessions_are_explained() {
     assert!(elsewhere.output().unwrap().status.success());
     // Session details reach the audit log after a short delay.
     let other = wait_for("the other session", || {
-        let open = cluster.coffer("alice", &["--json", "session", "list"])?;
-        let open: Vec<Value> = serde_json::from_str(&open)?;
-        assert_eq!(open.iter().filter(|session| session["this"] == true).count(), 1);
-        Ok(open.into_iter().find(|session| session["this"] == false))
+        let sessions = cluster.coffer("alice", &["--json", "session", "list"])?;
+        let sessions: Vec<Value> = serde_json::from_str(&sessions)?;
+        assert_eq!(sessions.iter().filter(|session| session["this"] == true).count(), 1);
+        Ok(sessions.into_iter().find(|session| session["this"] == false))
     });
     let other = other.unwrap();
     cluster.coffer("alice", &["session", "end", &other["id"].as_str().unwrap()[..8]]).unwrap();

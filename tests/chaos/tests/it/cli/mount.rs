@@ -25,7 +25,7 @@ fn shell(dir: &Path, script: &str) -> Result<String, String> {
 }
 
 #[track_caller]
-fn fails(dir: &Path, script: &str, message: &str) {
+fn assert_script_fails(dir: &Path, script: &str, message: &str) {
     let error = shell(dir, script).unwrap_err();
     assert!(error.contains(message), "{script}: {error}");
 }
@@ -47,7 +47,7 @@ fn two_mounts_stay_consistent() {
     let work = cluster.work_dir().unwrap();
     let (a, _b) = ["a", "b"].map(|name| Mount::start(&cluster, "alice", name, &[]).unwrap()).into();
     let run = |script: &str| shell(&work, script).unwrap();
-    let versions = |of: &str| cluster.coffer("alice", &["versions", of]).unwrap().lines().count();
+    let versions = |path: &str| cluster.coffer("alice", &["versions", path]).unwrap().lines().count();
 
     run("echo 0 >a/log; for i in 1 3 5; do echo $i >>b/log; echo $((i + 1)) >>a/log; done");
     assert_eq!(run("cat b/log"), "0 1 2 3 4 5 6");
@@ -60,7 +60,7 @@ fn two_mounts_stay_consistent() {
     run("echo one >a/once; echo two >a/twice; echo two >a/twice");
     assert_eq!(versions("/alice/twice"), versions("/alice/once") + 1, "no empty version is stored");
 
-    fails(&work, "set -C; exec 3>a/lock; echo >b/lock", "cannot overwrite existing file");
+    assert_script_fails(&work, "set -C; exec 3>a/lock; echo >b/lock", "cannot overwrite existing file");
     run("rm a/lock");
 
     fs::create_dir_all(work.join("tree/sub")).unwrap();
@@ -73,9 +73,9 @@ fn two_mounts_stay_consistent() {
     assert_eq!(run("cat a/tree/'cafe\u{301} 1'"), "x");
     let decomposed = "cd a/d; echo >t; mv t e\u{301}; mkdir o\u{308}; ls ../../b/d; rm -r \u{e9} \u{f6}; echo >e\u{301}; rm e*";
     assert_eq!(run(&format!("mkdir a/d; {decomposed}")), "e\u{301} o\u{308}");
-    fails(&work, "ln a/log a/hard", "Operation not permitted");
-    fails(&work, "touch a/$'\\xff'", "Invalid or incomplete multibyte");
-    fails(&work, "exec 3>a/d/open; rmdir a/d", "Directory not empty");
+    assert_script_fails(&work, "ln a/log a/hard", "Operation not permitted");
+    assert_script_fails(&work, "touch a/$'\\xff'", "Invalid or incomplete multibyte");
+    assert_script_fails(&work, "exec 3>a/d/open; rmdir a/d", "Directory not empty");
     assert_eq!(
         run(
             "exec 3>a/gone 4<a/gone 5<a/tree/link; rm -r a/gone a/tree; echo kept >&3; cat <&4; cmp tree/link - <&5"
@@ -94,14 +94,14 @@ fn two_mounts_stay_consistent() {
 
     let versions = cluster.coffer("alice", &["--json", "versions", "/alice/log"]).unwrap();
     let versions: serde_json::Value = serde_json::from_str(&versions).unwrap();
-    let then = format!("@{}", versions.as_array().unwrap().last().unwrap()["revision"]);
+    let first_revision = format!("@{}", versions.as_array().unwrap().last().unwrap()["revision"]);
     assert_eq!(
-        run(&format!("cd a/.coffer-at/{then}; ls; cat log; ! cmp -s log ../../log")),
+        run(&format!("cd a/.coffer-at/{first_revision}; ls; cat log; ! cmp -s log ../../log")),
         "log 0"
     );
-    fails(&work, &format!("rm a/.coffer-at/{then}/log"), "Read-only file system");
-    fails(&work, "ls a/.coffer-at/someday", "No such file");
-    let _past = Mount::start(&cluster, "alice", "past", &["--at", &then]).unwrap();
+    assert_script_fails(&work, &format!("rm a/.coffer-at/{first_revision}/log"), "Read-only file system");
+    assert_script_fails(&work, "ls a/.coffer-at/someday", "No such file");
+    let _past = Mount::start(&cluster, "alice", "past", &["--at", &first_revision]).unwrap();
     assert_eq!(run("cat past/*"), "0");
 
     fs::write(work.join("wrong"), "wrong").unwrap();
@@ -132,13 +132,13 @@ fn shares_and_groups_follow_access_and_logins() {
         run("ls b b/alice; cat b/alice/docs/f"),
         "b: alice bob team b/alice: docs note text"
     );
-    fails(&work, "echo >b/alice/docs/f", "Permission denied");
-    fails(&work, "echo >b/alice/docs/new", "Permission denied");
+    assert_script_fails(&work, "echo >b/alice/docs/f", "Permission denied");
+    assert_script_fails(&work, "echo >b/alice/docs/new", "Permission denied");
     assert_eq!(run("echo more >>b/alice/note; cat a/alice/note"), "note more");
-    fails(&work, "sed -i s/note/saved/ a/alice/note", "Device or resource busy");
+    assert_script_fails(&work, "sed -i s/note/saved/ a/alice/note", "Device or resource busy");
     let restricted = cluster.run("alice", &["share", "/alice/docs/f", "--restricted", "yes"]);
     assert!(String::from_utf8_lossy(&restricted.unwrap().stderr).contains("restricted directory"));
-    fails(&work, "mv a/alice/docs a/team", "Device or resource busy");
+    assert_script_fails(&work, "mv a/alice/docs a/team", "Device or resource busy");
     assert_eq!(
         run("echo moved >b/bob/f; mv b/bob/f b/team; mv a/team/f a/team/g; cat b/team/g"),
         "moved"
@@ -149,8 +149,8 @@ fn shares_and_groups_follow_access_and_logins() {
     open.write_all(b"late").unwrap();
     assert_eq!(open.sync_all().unwrap_err().raw_os_error(), Some(13));
     drop(open);
-    fails(&work, "ls b/team", "Permission denied");
-    fails(&work, "cat b/team/g", "Permission denied");
+    assert_script_fails(&work, "ls b/team", "Permission denied");
+    assert_script_fails(&work, "cat b/team/g", "Permission denied");
 
     let mut open = File::create(b.dir.join("bob/kept")).unwrap();
     cluster.coffer("bob", &["logout"]).unwrap();
@@ -165,7 +165,7 @@ fn shares_and_groups_follow_access_and_logins() {
     alice(&format!("quota set --user bob 1M --admin {}", admin.display()));
     wait_for("the quota", || Ok((run("df -k --output=size b") == "1K-blocks 1024").then_some(())))
         .unwrap();
-    fails(&work, "head -c 2000000 /dev/urandom >large; cp large b/bob", "Disk quota exceeded");
+    assert_script_fails(&work, "head -c 2000000 /dev/urandom >large; cp large b/bob", "Disk quota exceeded");
 }
 
 /// Proves S72 of docs/semantics.md.
@@ -174,7 +174,7 @@ fn acknowledged_writes_survive_killed_processes() {
     let Some(cluster) = cluster_with(&["alice"]) else { return };
     let stored =
         |name: &str| cluster.run("alice", &["cat", &format!("/alice/{name}")]).unwrap().stdout;
-    let mut dead = Vec::new();
+    let mut killed_mounts = Vec::new();
     for (seed, args) in [(0, &[][..]), (10, &["--write-back"])] {
         // The second iteration's mount detaches the dead mount of the first.
         let mut mount = Mount::start(&cluster, "alice", "m", args).unwrap();
@@ -194,7 +194,7 @@ fn acknowledged_writes_survive_killed_processes() {
         }
         mount.end(Signal::KILL).unwrap();
         assert!((seed..seed + 4).all(|seed| stored(&seed.to_string()) == noise(seed, 2_200_000)));
-        dead.push(mount);
+        killed_mounts.push(mount);
     }
 
     let mut mount = Mount::start(&cluster, "alice", "m", &["--write-back"]).unwrap();
@@ -252,9 +252,9 @@ fn sighup_commits_open_files_unless_ignored() {
 #[test]
 fn ransomware_in_mount_is_reported_and_undone() {
     let Some(cluster) = cluster_with(&["alice"]) else { return };
-    let fill = "mkdir docs; for i in $(seq 24); do seq $i 500 >docs/$i; done; cat docs/* | cksum";
+    let create_files_script = "mkdir docs; for i in $(seq 24); do seq $i 500 >docs/$i; done; cat docs/* | cksum";
     let work = cluster.work_dir().unwrap();
-    let intact = shell(&work, fill).unwrap();
+    let original_checksum = shell(&work, create_files_script).unwrap();
     cluster
         .coffer("alice", &["put", "-r", work.join("docs").to_str().unwrap(), "/alice/"])
         .unwrap();
@@ -270,7 +270,7 @@ fn ransomware_in_mount_is_reported_and_undone() {
     let finding = || Ok(cluster.coffer("alice", &["alerts"])?.contains("encrypted").then_some(()));
     wait_for("the finding", finding).unwrap();
     cluster.coffer("alice", &undo.split(' ').chain(["--yes"]).collect::<Vec<_>>()).unwrap();
-    assert_eq!(shell(&mount.dir, "cat docs/* | cksum").unwrap(), intact);
+    assert_eq!(shell(&mount.dir, "cat docs/* | cksum").unwrap(), original_checksum);
 }
 
 #[test]
@@ -317,5 +317,5 @@ fn password_file_renews_login_until_revoked() {
         Ok(mount.log().contains("login: session expired or revoked").then_some(()))
     })
     .unwrap();
-    fails(&work, "cat m/f", "Permission denied");
+    assert_script_fails(&work, "cat m/f", "Permission denied");
 }

@@ -25,12 +25,12 @@ fn invites_and_quotas_are_enforced() {
     assert!(code == Some(1) && stderr.contains("an administrator key is required"), "{stderr}");
 
     // A change of registration policy applies to the very next registration.
-    for early in ["dan", "eve", "fay"] {
+    for new_user in ["dan", "eve", "fay"] {
         order(&cluster, &["registration", "invited"]);
         let (code, stderr) = code_and_stderr(&cluster, "bob", &["register", "bob"]);
         assert!(code == Some(6) && stderr.contains("invite"), "{code:?} {stderr}");
         order(&cluster, &["registration", "open"]);
-        cluster.coffer(early, &["register", early]).unwrap();
+        cluster.coffer(new_user, &["register", new_user]).unwrap();
     }
     order(&cluster, &["registration", "invited"]);
     let invite = order(&cluster, &["invite"]);

@@ -18,7 +18,7 @@ fn sync_mirrors_trees_in_both_directions() {
     fs::write(tree.join("docs/large"), vec![7; 3_000_000]).unwrap();
     fs::write(tree.join("gone"), "soon").unwrap();
     symlink("docs/note", tree.join("link")).unwrap();
-    let (local, back) = (tree.to_str().unwrap(), copy.to_str().unwrap());
+    let (local, copy_path) = (tree.to_str().unwrap(), copy.to_str().unwrap());
     let lines = |args: &[&str]| -> Vec<String> {
         let out = cluster.coffer("alice", args).unwrap();
         let mut lines: Vec<_> = out.lines().map(str::to_owned).collect();
@@ -26,16 +26,16 @@ fn sync_mirrors_trees_in_both_directions() {
         lines
     };
 
-    let everything =
+    let all_added =
         ["+ ./", "+ docs/", "+ docs/empty/", "+ docs/large", "+ docs/note", "+ gone", "+ link@"];
-    assert_eq!(lines(&["sync", local, "/alice/tree"]), everything);
+    assert_eq!(lines(&["sync", local, "/alice/tree"]), all_added);
     assert_eq!(cluster.run("alice", &["ls", "/alice/tree"]).unwrap().status.code(), Some(3));
-    assert_eq!(lines(&["sync", "--yes", local, "/alice/tree"]), everything);
+    assert_eq!(lines(&["sync", "--yes", local, "/alice/tree"]), all_added);
     assert!(lines(&["sync", "--delete", local, "/alice/tree"]).is_empty());
-    assert_eq!(lines(&["sync", "/alice/tree", back]), everything);
+    assert_eq!(lines(&["sync", "/alice/tree", copy_path]), all_added);
     assert!(!copy.exists());
-    assert_eq!(lines(&["sync", "--yes", "/alice/tree", back]), everything);
-    assert!(lines(&["sync", "--delete", "--checksum", "/alice/tree", back]).is_empty());
+    assert_eq!(lines(&["sync", "--yes", "/alice/tree", copy_path]), all_added);
+    assert!(lines(&["sync", "--delete", "--checksum", "/alice/tree", copy_path]).is_empty());
 
     // Change the local tree in every way that sync can detect.
     fs::write(tree.join("docs/note"), "another note").unwrap();
@@ -45,8 +45,8 @@ fn sync_mirrors_trees_in_both_directions() {
     symlink("docs", tree.join("link")).unwrap();
     fs::remove_dir(tree.join("docs/empty")).unwrap();
     fs::write(tree.join("docs/empty"), "a file now").unwrap();
-    let kept = cluster.run("alice", &["sync", local, "/alice/tree"]).unwrap();
-    assert_eq!(kept.status.code(), Some(14), "{kept:?}");
+    let without_delete = cluster.run("alice", &["sync", local, "/alice/tree"]).unwrap();
+    assert_eq!(without_delete.status.code(), Some(14), "{without_delete:?}");
     let differences = [
         "+ docs/empty",
         "- docs/empty/",
@@ -59,10 +59,10 @@ fn sync_mirrors_trees_in_both_directions() {
     ];
     assert_eq!(lines(&["sync", "--delete", local, "/alice/tree"]), differences);
     assert_eq!(lines(&["sync", "--delete", "--yes", local, "/alice/tree"]), differences);
-    assert_eq!(lines(&["sync", "--delete", "/alice/tree", back]), differences);
-    assert_eq!(lines(&["sync", "--delete", "--yes", "/alice/tree", back]), differences);
+    assert_eq!(lines(&["sync", "--delete", "/alice/tree", copy_path]), differences);
+    assert_eq!(lines(&["sync", "--delete", "--yes", "/alice/tree", copy_path]), differences);
     for delete in
-        [["sync", "--delete", local, "/alice/tree"], ["sync", "--delete", "/alice/tree", back]]
+        [["sync", "--delete", local, "/alice/tree"], ["sync", "--delete", "/alice/tree", copy_path]]
     {
         assert!(lines(&delete).is_empty());
     }
@@ -71,8 +71,8 @@ fn sync_mirrors_trees_in_both_directions() {
     // A file that sync deleted can be restored.
     cluster.coffer("alice", &["restore", "/alice/tree/gone"]).unwrap();
     assert_eq!(cluster.coffer("alice", &["cat", "/alice/tree/gone"]).unwrap(), "soon");
-    let both = cluster.run("alice", &["sync", "/alice/a", "/alice/b"]).unwrap();
-    assert_eq!(both.status.code(), Some(11), "{both:?}");
+    let remote_to_remote = cluster.run("alice", &["sync", "/alice/a", "/alice/b"]).unwrap();
+    assert_eq!(remote_to_remote.status.code(), Some(11), "{remote_to_remote:?}");
 }
 
 fn assert_same_tree(one: &Path, other: &Path) {

@@ -31,10 +31,10 @@ impl Release {
         let runtime = tempfile::tempdir_in("/dev/shm").unwrap();
         let names = ["authority", "gateway"].into_iter().chain(MEMBERS).chain(NODES);
         // Hold all listeners at once, so that the ports are distinct.
-        let held: Vec<(String, TcpListener)> = names
+        let listeners: Vec<(String, TcpListener)> = names
             .map(|name| (name.to_owned(), TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap()))
             .collect();
-        let ports = held
+        let ports = listeners
             .iter()
             .map(|(name, listener)| (name.clone(), listener.local_addr().unwrap().port()))
             .collect();
@@ -322,7 +322,7 @@ fn ca_rotates_without_downtime() {
     };
     work(&release, 0);
     let secrets = release.dir().join("secrets");
-    let old = fs::read_to_string(secrets.join("ca.pem")).unwrap();
+    let old_ca = fs::read_to_string(secrets.join("ca.pem")).unwrap();
     let next = release.dir().join("next");
     release.coffer(&["admin", "new-authority", next.to_str().unwrap()]);
     let new = fs::read_to_string(next.join("ca.pem")).unwrap();
@@ -332,29 +332,29 @@ fn ca_rotates_without_downtime() {
         let names: Vec<&String> =
             release.ports.keys().filter(|name| *name != "authority").collect();
         let reloads = |name: &str| release.log(name).matches("certificates reloaded").count();
-        let mut seen = BTreeMap::new();
+        let mut reload_counts = BTreeMap::new();
         wait_for(what, || {
             number += 1;
             work(&release, number);
             for name in &names {
-                if tls(&release.volume(name).join("enrolled/tls")) && !seen.contains_key(*name) {
-                    seen.insert((*name).clone(), reloads(name));
+                if tls(&release.volume(name).join("enrolled/tls")) && !reload_counts.contains_key(*name) {
+                    reload_counts.insert((*name).clone(), reloads(name));
                 }
             }
             // A server uses the new TLS files once it has logged a reload after they appeared.
-            let in_use = seen.iter().filter(|(name, before)| reloads(name) > **before).count();
+            let in_use = reload_counts.iter().filter(|(name, before)| reloads(name) > **before).count();
             Ok((in_use == names.len()).then_some(()))
         })
         .unwrap();
     };
-    let trusts = |wanted: &str| {
-        let wanted = wanted.to_owned();
-        move |tls: &Path| fs::read_to_string(tls.join("ca.pem")).is_ok_and(|found| found == wanted)
+    let trusts = |expected_pem: &str| {
+        let expected_pem = expected_pem.to_owned();
+        move |tls: &Path| fs::read_to_string(tls.join("ca.pem")).is_ok_and(|found| found == expected_pem)
     };
     // Trust both CAs before the new one issues certificates.
-    let both = format!("{old}{new}");
-    fs::write(secrets.join("ca.pem"), &both).unwrap();
-    until_all("both authorities to be trusted", &trusts(&both));
+    let both_cas = format!("{old_ca}{new}");
+    fs::write(secrets.join("ca.pem"), &both_cas).unwrap();
+    until_all("both authorities to be trusted", &trusts(&both_cas));
     let certificate = next.join("ca.pem");
     let (admin, certificate) = (secrets.to_str().unwrap(), certificate.to_str().unwrap());
     release.coffer(&["admin", "authority", certificate, "--admin", admin]);
@@ -362,14 +362,14 @@ fn ca_rotates_without_downtime() {
     release.coffer(&["login", "alice"]);
     work(&release, 1_000);
     // The issuer is the first certificate in `ca.pem`, so that file and the CA key change together, as in one Secret.
-    let previous = fs::read(secrets.join("ca-key.pem")).unwrap();
-    let both = format!("{new}{old}");
+    let old_ca_key = fs::read(secrets.join("ca-key.pem")).unwrap();
+    let both_cas = format!("{new}{old_ca}");
     fs::write(secrets.join("ca-key.pem"), fs::read(next.join("ca-key.pem")).unwrap()).unwrap();
-    fs::write(secrets.join("ca.pem"), &both).unwrap();
-    until_all("the new authority to issue", &trusts(&both));
+    fs::write(secrets.join("ca.pem"), &both_cas).unwrap();
+    until_all("the new authority to issue", &trusts(&both_cas));
     fs::write(secrets.join("ca.pem"), &new).unwrap();
     until_all("the old authority to be forgotten", &trusts(&new));
-    assert_ne!(previous, fs::read(secrets.join("ca-key.pem")).unwrap());
+    assert_ne!(old_ca_key, fs::read(secrets.join("ca-key.pem")).unwrap());
     // A client that pinned the old CA still connects with only the new one.
     work(&release, 1_001);
 
@@ -391,8 +391,8 @@ fn ca_rotates_without_downtime() {
         certificate: tls.join("certificate.pem"),
         key: tls.join("key.pem"),
     };
-    let end = LiveTls::load(files, ClientAuth::Required).unwrap().expires().unwrap();
-    wait_for("a certificate to end", || Ok((SystemTime::now() > end).then_some(()))).unwrap();
+    let expiry = LiveTls::load(files, ClientAuth::Required).unwrap().expires().unwrap();
+    wait_for("a certificate to end", || Ok((SystemTime::now() > expiry).then_some(()))).unwrap();
     release.start("storage-0");
     release.wait_until_healthy();
     for name in MEMBERS.iter().chain(&NODES) {
@@ -443,11 +443,11 @@ fn invalid_enrolments_are_rejected() {
     release.kill("storage-0");
     let other_identity = fs::read(release.volume("storage-1").join("node/identity")).unwrap();
     let path = release.volume("storage-0").join("node/identity");
-    let mut own = fs::read(&path).unwrap();
-    own[44..60].copy_from_slice(&other_identity[44..60]);
-    let checksum = blake3::hash(&own[..156]);
-    own[156..].copy_from_slice(checksum.as_bytes());
-    fs::write(&path, own).unwrap();
+    let mut forged_identity = fs::read(&path).unwrap();
+    forged_identity[44..60].copy_from_slice(&other_identity[44..60]);
+    let checksum = blake3::hash(&forged_identity[..156]);
+    forged_identity[156..].copy_from_slice(checksum.as_bytes());
+    fs::write(&path, forged_identity).unwrap();
     let _ = fs::remove_dir_all(release.volume("storage-0").join("enrolled"));
     release.start("storage-0");
     assert!(!release.wait_for_exit("storage-0").success());

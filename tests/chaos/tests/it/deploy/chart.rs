@@ -29,7 +29,7 @@ mod pod;
 mod rendered;
 
 /// Install values, with a short delay before a lost volume is replaced.
-const VALUES: [&str; 1] = ["authority.replaceAfter=5s"];
+const INSTALL_VALUES: [&str; 1] = ["authority.replaceAfter=5s"];
 /// Upgrade values: one that affects every pod, and two that affect only gateways and storage nodes.
 const UPGRADE_ALL_PODS: &str = "logLevel=debug";
 const UPGRADE_SOME_PODS: [&str; 2] =
@@ -131,7 +131,7 @@ impl Release {
     fn install(helm: PathBuf) -> Self {
         let kubernetes = Kubernetes::start().unwrap();
         let mut release = Self { helm, kubernetes, began: Instant::now() };
-        release.apply(&VALUES, "pre-install");
+        release.apply(&INSTALL_VALUES, "pre-install");
         release.settle("the release to be installed");
         release
     }
@@ -188,7 +188,7 @@ impl Release {
     /// Asserts that an upgrade is rejected without changing any pod, and returns the error.
     fn rejected_upgrade(&mut self, values: &[&str]) -> String {
         let before = self.kubernetes.pod_numbers();
-        let values: Vec<&str> = VALUES.iter().chain(values).copied().collect();
+        let values: Vec<&str> = INSTALL_VALUES.iter().chain(values).copied().collect();
         let rendered = Rendered::of(&self.helm, &values).unwrap();
         let error = self.kubernetes.apply(rendered, "pre-upgrade").unwrap_err().to_string();
         self.settle("nothing to be changed");
@@ -201,15 +201,15 @@ impl Release {
     fn check_ineffective_values(&mut self, alice: &TestUser) {
         let admin = alice.work.join("admin");
         let order =
-            |who| alice.coffer(&["order", "registration", who, "--admin", admin.to_str().unwrap()]);
+            |policy| alice.coffer(&["order", "registration", policy, "--admin", admin.to_str().unwrap()]);
         let confirmed = "upgrade.confirmed={authority.openRegistration=false,storage.weight=7}";
         order("open");
         let rejected = self.rejected_upgrade(&[confirmed]);
         assert!(rejected.contains("registration is open in the cluster"), "{rejected}");
         order("invited");
-        assert_eq!(self.upgrade(&[VALUES[0], confirmed]), BTreeSet::new());
+        assert_eq!(self.upgrade(&[INSTALL_VALUES[0], confirmed]), BTreeSet::new());
 
-        let changed = [VALUES[0], confirmed, "storage.weight=7"];
+        let changed = [INSTALL_VALUES[0], confirmed, "storage.weight=7"];
         let reinstall = Rendered::of(&self.helm, &changed).unwrap();
         let on_reinstall = self.kubernetes.check_reinstall(&reinstall).unwrap_err().to_string();
         for rejected in [on_reinstall, self.rejected_upgrade(&changed)] {
@@ -235,8 +235,8 @@ fn the_rendered_chart_runs() {
     let Some(helm) = rendered::helm() else {
         return skip("chart-pods", "helm is not installed").unwrap();
     };
-    if let Some(why) = kubernetes::missing_prerequisite() {
-        return skip("chart-pods", &why).unwrap();
+    if let Some(reason) = kubernetes::missing_prerequisite() {
+        return skip("chart-pods", &reason).unwrap();
     }
     let mut release = Release::install(helm);
     release.kubernetes.check().unwrap();
@@ -270,11 +270,11 @@ fn the_rendered_chart_runs() {
     release.wait_until_healthy(&alice);
     alice.assert_content("/alice/installed", &content);
 
-    let all: Vec<&str> = VALUES.into_iter().chain([UPGRADE_ALL_PODS]).collect();
-    assert_eq!(release.upgrade(&all), owners.iter().cloned().collect());
-    let some: Vec<&str> = all.into_iter().chain(UPGRADE_SOME_PODS).collect();
+    let first_upgrade: Vec<&str> = INSTALL_VALUES.into_iter().chain([UPGRADE_ALL_PODS]).collect();
+    assert_eq!(release.upgrade(&first_upgrade), owners.iter().cloned().collect());
+    let second_upgrade: Vec<&str> = first_upgrade.into_iter().chain(UPGRADE_SOME_PODS).collect();
     let replaced = ["Deployment coffer-gateway", "StatefulSet coffer-storage"];
-    assert_eq!(release.upgrade(&some), replaced.map(str::to_owned).into());
+    assert_eq!(release.upgrade(&second_upgrade), replaced.map(str::to_owned).into());
     release.wait_until_healthy(&alice);
     alice.put("/alice/upgraded", &content);
 
@@ -287,8 +287,8 @@ fn the_rendered_chart_runs() {
     }
     alice.put("/alice/replaced", &content);
 
-    let larger: Vec<&str> = some.into_iter().chain(["storage.replicas=4"]).collect();
-    release.apply(&larger, "pre-upgrade");
+    let scale_out_values: Vec<&str> = second_upgrade.into_iter().chain(["storage.replicas=4"]).collect();
+    release.apply(&scale_out_values, "pre-upgrade");
     release.settle("a fourth storage node to be added");
     wait_for("it to be in the layout", || {
         release.kubernetes.step()?;
@@ -309,9 +309,9 @@ fn the_rendered_chart_runs() {
         assert_eq!(&found.unwrap(), expected, "file {file}");
     }
     release.kubernetes.check().unwrap();
-    for (pod, work, known) in release.kubernetes.start_times() {
+    for (pod, ready_after, probed_after) in release.kubernetes.start_times() {
         report(&format!(
-            "{pod} was ready after {work:.1?}, and its probes reported it after {known:.1?}"
+            "{pod} was ready after {ready_after:.1?}, and its probes reported it after {probed_after:.1?}"
         ));
     }
 }

@@ -53,14 +53,14 @@ impl Compose {
             let mut parts = it.as_str().unwrap().split(':');
             (parts.next().unwrap().to_owned(), parts.next().unwrap().to_owned())
         });
-        let (from, at) = mounts
-            .filter(|(_, at)| Path::new(path).starts_with(at))
-            .max_by_key(|(_, at)| at.len())?;
+        let (from, mount_point) = mounts
+            .filter(|(_, mount_point)| Path::new(path).starts_with(mount_point))
+            .max_by_key(|(_, mount_point)| mount_point.len())?;
         let from = match from.strip_prefix("./") {
             Some(file) => self.dir.join(file),
             None => self.volumes.path().join(from),
         };
-        let rest = Path::new(path).strip_prefix(at).unwrap();
+        let rest = Path::new(path).strip_prefix(mount_point).unwrap();
         Some(if rest == Path::new("") { from } else { from.join(rest) })
     }
 

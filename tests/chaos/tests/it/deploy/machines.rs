@@ -105,10 +105,10 @@ impl Machines {
     }
 
     /// Sends SIGKILL to a machine, a role or one process; `None` selects all.
-    pub(crate) fn kill(&mut self, which: Option<&str>) {
+    pub(crate) fn kill(&mut self, selector: Option<&str>) {
         self.running.retain_mut(|(name, child)| {
-            let is_selected = which
-                .is_none_or(|which| name == which || name.split('-').any(|part| part == which));
+            let is_selected = selector
+                .is_none_or(|selector| name == selector || name.split('-').any(|part| part == selector));
             if is_selected {
                 child.kill().unwrap();
                 child.wait().unwrap();
@@ -199,7 +199,7 @@ fn cluster_survives_loss_of_one_machine() {
     machines.wait_until_healthy();
     machines.coffer(&["register", "alice"]);
     let file = machines.work.path().join("file");
-    let content: Vec<u8> = (0..4_000_000_u32).map(|at| (at % 249) as u8).collect();
+    let content: Vec<u8> = (0..4_000_000_u32).map(|index| (index % 249) as u8).collect();
     fs::write(&file, &content).unwrap();
     let file = file.to_str().unwrap();
     machines.coffer(&["put", file, "/alice/first"]);
@@ -233,7 +233,7 @@ fn lost_machine_can_be_replaced() {
     machines.wait_until_healthy();
     machines.coffer(&["register", "alice"]);
     let file = machines.work.path().join("file");
-    let content: Vec<u8> = (0..4_000_000_u32).map(|at| (at % 251) as u8).collect();
+    let content: Vec<u8> = (0..4_000_000_u32).map(|index| (index % 251) as u8).collect();
     fs::write(&file, &content).unwrap();
     let file = file.to_str().unwrap();
     machines.coffer(&["put", file, "/alice/before"]);

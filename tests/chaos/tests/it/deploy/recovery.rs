@@ -72,8 +72,8 @@ impl Machines {
     }
 
     fn fails(&self, line: &str, code: i32, reason: &str) {
-        let (ended, output) = self.try_line("alice", line);
-        assert!(ended == Some(code) && output.contains(reason), "{line}: {ended:?} {output}");
+        let (exit_code, output) = self.try_line("alice", line);
+        assert!(exit_code == Some(code) && output.contains(reason), "{line}: {exit_code:?} {output}");
     }
 
     fn put(&self, user: &str, path: &str, seed: u64, length: usize) -> (String, Vec<u8>) {
@@ -128,10 +128,10 @@ impl Machines {
         for home in ["alice", "team"] {
             let copy = tempfile::tempdir_in(self.work.path()).unwrap();
             self.ok("alice", &format!("get -r /{home} {}", copy.path().display()));
-            let mut open = vec![copy.path().to_owned()];
-            while let Some(path) = open.pop() {
+            let mut pending = vec![copy.path().to_owned()];
+            while let Some(path) = pending.pop() {
                 match fs::read_dir(&path) {
-                    Ok(entries) => open.extend(entries.map(|entry| entry.unwrap().path())),
+                    Ok(entries) => pending.extend(entries.map(|entry| entry.unwrap().path())),
                     Err(_) => {
                         _ = found.insert(
                             format!("/{home}/{}", path.strip_prefix(&copy).unwrap().display()),

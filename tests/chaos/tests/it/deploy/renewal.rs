@@ -18,8 +18,8 @@ const BACKDATING: Duration = Duration::from_secs(3600);
 
 /// Reissues a certificate for the same process and key, to expire after `life`.
 fn reissue_with_lifetime(authority: &BuiltinCa, certificate: &Path, life: Duration) {
-    let present = CurrentCertificate::read(certificate).unwrap();
-    fs::write(certificate, authority.renew(&present, life).unwrap()).unwrap();
+    let current = CurrentCertificate::read(certificate).unwrap();
+    fs::write(certificate, authority.renew(&current, life).unwrap()).unwrap();
 }
 
 /// Collects the names of all files below a directory.
@@ -41,7 +41,7 @@ fn files(folder: &Path, found: &mut Vec<String>) {
 fn expired_certificates_renew_without_restart() {
     let mut machines = Machines::bootstrap();
     let dir = machines.dir();
-    let kept = dir.join("certificates");
+    let certificates_dir = dir.join("certificates");
     let authority = BuiltinCa::load(&dir.join("secret")).unwrap();
     let certificate =
         |folder: &Path, role: &str| folder.join(role).join("tls").join(CERTIFICATE_FILE);
@@ -57,8 +57,8 @@ fn expired_certificates_renew_without_restart() {
         }
         machines.start(name);
     }
-    fs::remove_dir_all(kept.join("one")).unwrap();
-    fs::remove_dir_all(kept.join("three")).unwrap();
+    fs::remove_dir_all(certificates_dir.join("one")).unwrap();
+    fs::remove_dir_all(certificates_dir.join("three")).unwrap();
     assert!(!machines.run(&["status"]).status.success(), "expired certificates must be rejected");
 
     let renew = || {
@@ -69,18 +69,18 @@ fn expired_certificates_renew_without_restart() {
     let stderr = renew();
     assert!(stderr.contains("not renewed: no certificate found for machine three"), "{stderr}");
     for role in ROLES {
-        let to = certificate(&kept.join("three"), role);
+        let to = certificate(&certificates_dir.join("three"), role);
         fs::create_dir_all(to.parent().unwrap()).unwrap();
         fs::copy(certificate(&machines.home("three"), role), to).unwrap();
     }
     assert_eq!(renew(), "");
     let mut written = Vec::new();
-    files(&kept, &mut written);
+    files(&certificates_dir, &mut written);
     assert_eq!(written.len(), NAMES.len() * ROLES.len() * 2);
     assert!(written.iter().all(|file| [CA_FILE, CERTIFICATE_FILE].contains(&file.as_str())));
 
     for name in NAMES {
-        copy_over(&kept.join(name), &machines.home(name));
+        copy_over(&certificates_dir.join(name), &machines.home(name));
     }
     machines.wait_until_healthy();
 }
@@ -100,8 +100,8 @@ fn dev_cluster_renews_its_certificates() {
     }
     cluster.start_again().unwrap();
     wait_for("the gateway's certificate to be renewed", || {
-        let present = CurrentCertificate::read(&certificate("gateway"))?;
-        Ok((present.half() > SystemTime::now() + MONTH).then_some(()))
+        let current = CurrentCertificate::read(&certificate("gateway"))?;
+        Ok((current.half() > SystemTime::now() + MONTH).then_some(()))
     })
     .unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();

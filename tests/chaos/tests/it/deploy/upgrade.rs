@@ -79,9 +79,9 @@ fn with_clients(
 
 /// Waits until the clients have written four more files.
 fn wait_for_progress(done: &AtomicUsize) {
-    let wanted = done.load(Ordering::Relaxed) + 4;
+    let target = done.load(Ordering::Relaxed) + 4;
     wait_for("clients to make progress", || {
-        Ok((done.load(Ordering::Relaxed) >= wanted).then_some(()))
+        Ok((done.load(Ordering::Relaxed) >= target).then_some(()))
     })
     .unwrap();
 }
@@ -114,13 +114,13 @@ fn warns_of_unsigned_answers(cluster: &Cluster) -> bool {
 /// Checks that clients of both builds read back all files exactly.
 fn check_all(cluster: &Cluster, old: Build, files: &[(String, String)]) {
     for (label, build) in [("old", old), ("new", Build::This)] {
-        let back = cluster.work_dir().unwrap().join(format!("back-{label}"));
+        let download_dir = cluster.work_dir().unwrap().join(format!("back-{label}"));
         cluster
-            .coffer_with_build(build, "alice", &["get", "-r", "/alice", back.to_str().unwrap()])
+            .coffer_with_build(build, "alice", &["get", "-r", "/alice", download_dir.to_str().unwrap()])
             .unwrap();
-        assert_eq!(fs::read_dir(&back).unwrap().count(), files.len());
+        assert_eq!(fs::read_dir(&download_dir).unwrap().count(), files.len());
         for (path, content) in files {
-            let local = back.join(path.strip_prefix("/alice/").unwrap());
+            let local = download_dir.join(path.strip_prefix("/alice/").unwrap());
             assert!(&fs::read_to_string(local).unwrap() == content, "{path} by the {label} client");
         }
     }

@@ -40,15 +40,15 @@ const LOG_ENTRIES_MAX: u64 = 500;
 /// Size limit of a storage node's index: its write-ahead log and uncompacted rows.
 const INDEX_BYTES_MAX: u64 = 64 * MIB;
 /// Tolerance between two measurements of a member's disk, for Raft entries and uncompacted rows.
-const NOISE_BYTES: u64 = 8 * MIB;
+const DISK_TOLERANCE_BYTES: u64 = 8 * MIB;
 /// Permanent growth of the operation log per entry and per op; see "What grows" in docs/scale.md.
 const ENTRY_BYTES: u64 = 200;
 const OP_BYTES: u64 = 330;
 /// Tolerance for memory growth, because caches and buffers are not yet full at the first measurement.
-const MEMORY_PERCENT: u64 = 20;
-const MEMORY_BYTES: u64 = 24 * MIB;
+const MEMORY_TOLERANCE_PERCENT: u64 = 20;
+const MEMORY_TOLERANCE_BYTES: u64 = 24 * MIB;
 /// Tolerance for descriptors other than data files, such as connections.
-const DESCRIPTORS: usize = 24;
+const DESCRIPTOR_TOLERANCE: usize = 24;
 /// Limit on a process's open data files: RocksDB's and segments.
 const FILES_MAX: usize = 600;
 
@@ -277,8 +277,8 @@ fn a_churn_of_everything_leaves_no_growth() {
     for (member, before) in before {
         let grown = after[member].saturating_sub(before);
         eprintln!("{member}: {before} bytes, then {grown} more; its log should take {log_bytes}");
-        assert!(grown <= log_bytes + log_bytes / 4 + NOISE_BYTES, "{member} grew by {grown}");
-        assert!(grown + NOISE_BYTES >= log_bytes / 4 * 3, "{member} grew only by {grown}");
+        assert!(grown <= log_bytes + log_bytes / 4 + DISK_TOLERANCE_BYTES, "{member} grew by {grown}");
+        assert!(grown + DISK_TOLERANCE_BYTES >= log_bytes / 4 * 3, "{member} grew only by {grown}");
     }
     for node in NODES {
         // Nothing is live, but the active segments remain.
@@ -293,9 +293,9 @@ fn a_churn_of_everything_leaves_no_growth() {
     for (name, end) in end {
         let warm = warm[&name];
         eprintln!("{name}: {warm:?}, at the end {end:?}");
-        let bound = warm.memory + warm.memory * MEMORY_PERCENT / 100 + MEMORY_BYTES;
+        let bound = warm.memory + warm.memory * MEMORY_TOLERANCE_PERCENT / 100 + MEMORY_TOLERANCE_BYTES;
         assert!(end.memory <= bound, "{name} grew from {} to {}", warm.memory, end.memory);
-        assert!(end.others <= warm.others + DESCRIPTORS, "{name}: {warm:?} {end:?}");
+        assert!(end.others <= warm.others + DESCRIPTOR_TOLERANCE, "{name}: {warm:?} {end:?}");
         assert!(end.files <= FILES_MAX, "{name}: {end:?}");
     }
     // A legitimate workload causes no denials.

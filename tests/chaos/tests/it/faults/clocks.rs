@@ -22,7 +22,7 @@ fn client_clock_skew_is_reported() {
     std::fs::write(&file, vec![7u8; 10_000]).unwrap();
     let file = file.to_str().unwrap();
     cluster.coffer("alice", &["put", file, "/alice/before"]).unwrap();
-    for (off_ms, direction) in [(HOUR_MS, "ahead of"), (-HOUR_MS, "behind")] {
+    for (skew_ms, direction) in [(HOUR_MS, "ahead of"), (-HOUR_MS, "behind")] {
         let commands: [&[&str]; 4] = [
             &["ls", "/alice"],
             &["cat", "/alice/before"],
@@ -30,7 +30,7 @@ fn client_clock_skew_is_reported() {
             &["rm", "/alice/before"],
         ];
         for args in commands {
-            let output = cluster.run_with_env("alice", args, &machine.clock(off_ms)).unwrap();
+            let output = cluster.run_with_env("alice", args, &machine.clock(skew_ms)).unwrap();
             let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
             assert_eq!(output.status.code(), Some(13), "{args:?}: {stderr}");
             // Allow for the call's duration and for rounding.
@@ -44,7 +44,7 @@ fn client_clock_skew_is_reported() {
 }
 
 /// With one skewed member, as follower and as leader, no call fails, log time stays correct, and nothing expires early.
-fn check_skewed_member(off_ms: i64) {
+fn check_skewed_member(skew_ms: i64) {
     let machine = Machine::new().unwrap();
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
@@ -62,15 +62,15 @@ fn check_skewed_member(off_ms: i64) {
     let skewed = &cluster.members().unwrap()[0];
     cluster.stop_process(skewed).unwrap();
     let settings = |name: &str| match name == skewed {
-        true => machine.clock(off_ms),
+        true => machine.clock(skew_ms),
         false => Settings::new(),
     };
     cluster.start_process_with_env(skewed, Build::This, &settings(skewed)).unwrap();
     cluster.wait_until_healthy("alice").unwrap();
     let mut files = Vec::new();
-    for leads in [false, true] {
-        force_leadership(&cluster, skewed, leads, &settings);
-        files.extend(with_writers(&cluster, &format!("led-{leads}"), |acknowledged| {
+    for is_leader in [false, true] {
+        force_leadership(&cluster, skewed, is_leader, &settings);
+        files.extend(with_writers(&cluster, &format!("led-{is_leader}"), |acknowledged| {
             wait_for_progress(acknowledged, 12);
         }));
         let now = log_time();

@@ -50,20 +50,20 @@ pub(crate) fn with_writers(
 
 /// Waits until `more` further files were acknowledged.
 pub(crate) fn wait_for_progress(acknowledged: &AtomicUsize, more: usize) {
-    let wanted = acknowledged.load(Ordering::Relaxed) + more;
+    let target = acknowledged.load(Ordering::Relaxed) + more;
     wait_for("writers to make progress", || {
-        Ok((acknowledged.load(Ordering::Relaxed) >= wanted).then_some(()))
+        Ok((acknowledged.load(Ordering::Relaxed) >= target).then_some(()))
     })
     .unwrap();
 }
 
 pub(crate) fn check_all(cluster: &Cluster, files: &[(String, String)]) {
     assert!(!files.is_empty());
-    let back = cluster.work_dir().unwrap().join("back");
-    let _ = fs::remove_dir_all(&back);
-    cluster.coffer("alice", &["get", "-r", "/alice", back.to_str().unwrap()]).unwrap();
+    let downloaded = cluster.work_dir().unwrap().join("back");
+    let _ = fs::remove_dir_all(&downloaded);
+    cluster.coffer("alice", &["get", "-r", "/alice", downloaded.to_str().unwrap()]).unwrap();
     for (remote, content) in files {
-        let local = back.join(remote.strip_prefix("/alice/").unwrap());
+        let local = downloaded.join(remote.strip_prefix("/alice/").unwrap());
         assert_eq!(&fs::read_to_string(&local).unwrap(), content, "{remote}");
     }
 }
@@ -155,9 +155,9 @@ fn interrupted_put_resumes() {
 /// Kills a put of `mib` MiB and repeats it. Returns whether it was interrupted before its commit, and resumed.
 fn interrupt_and_resume_put(cluster: &Cluster, mib: u32) -> bool {
     let work = cluster.work_dir().unwrap();
-    let (file, back) = (work.join("file"), work.join("back"));
+    let (file, downloaded) = (work.join("file"), work.join("back"));
     let content: Vec<u8> =
-        (0..mib << 20).map(|at| (at >> 10) as u8 ^ (at >> 16) as u8 ^ (at >> 24) as u8).collect();
+        (0..mib << 20).map(|offset| (offset >> 10) as u8 ^ (offset >> 16) as u8 ^ (offset >> 24) as u8).collect();
     fs::write(&file, &content).unwrap();
     let (file, remote) = (file.to_str().unwrap(), format!("/alice/of-{mib}"));
     // Chunks per node, in descending order.
@@ -173,8 +173,8 @@ fn interrupt_and_resume_put(cluster: &Cluster, mib: u32) -> bool {
     let before = chunks_stored();
     let mut child = cluster.spawn("alice", &["put", file, &remote]).unwrap();
     wait_for("some of the file to be on two nodes, or the put to be done", || {
-        let on_two = chunks_stored().get(1) >= before.first().map(|most| most + 4).as_ref();
-        Ok((on_two || child.try_wait()?.is_some()).then_some(()))
+        let is_on_two_nodes = chunks_stored().get(1) >= before.first().map(|most| most + 4).as_ref();
+        Ok((is_on_two_nodes || child.try_wait()?.is_some()).then_some(()))
     })
     .unwrap();
     // The put may have finished already.
@@ -185,9 +185,9 @@ fn interrupt_and_resume_put(cluster: &Cluster, mib: u32) -> bool {
     let number = |key: &str| report[key].as_u64().unwrap();
     let (sent, skipped, version) =
         (number("chunks_sent"), number("chunks_skipped"), number("version"));
-    cluster.coffer("alice", &["get", &remote, back.to_str().unwrap()]).unwrap();
-    assert!(fs::read(&back).unwrap() == content);
-    fs::remove_file(&back).unwrap();
+    cluster.coffer("alice", &["get", &remote, downloaded.to_str().unwrap()]).unwrap();
+    assert!(fs::read(&downloaded).unwrap() == content);
+    fs::remove_file(&downloaded).unwrap();
     // If the first put completed, the second creates version 2. If it was killed just after its commit, nothing is left
     // to send. Otherwise the second put resumes it.
     let resumed = killed && version == 1 && sent + skipped > 0;
@@ -210,12 +210,12 @@ const ELECTIONS_MAX: usize = 30;
 pub(crate) fn force_leadership(
     cluster: &Cluster,
     member: &str,
-    leads: bool,
+    should_lead: bool,
     settings: &dyn Fn(&str) -> Settings,
 ) {
     for _ in 0..ELECTIONS_MAX {
         let leader = cluster.leader("alice").unwrap();
-        if (leader == member) == leads {
+        if (leader == member) == should_lead {
             return;
         }
         cluster.stop_process(&leader).unwrap();
@@ -227,7 +227,7 @@ pub(crate) fn force_leadership(
 
 /// Fails a member's disk under load. The member logs the error and exits, no client call fails, and it rejoins once the
 /// disk works.
-fn check_member_disk_failure(how: Failure, leads: bool, expected_error: &str) {
+fn check_member_disk_failure(failure: Failure, should_lead: bool, expected_error: &str) {
     let machine = Machine::new().unwrap();
     machine.fail(None).unwrap();
     let mut cluster = Cluster::start().unwrap();
@@ -244,11 +244,11 @@ fn check_member_disk_failure(how: Failure, leads: bool, expected_error: &str) {
     cluster.stop_process(faulty).unwrap();
     cluster.start_process_with_env(faulty, Build::This, &settings(faulty)).unwrap();
     cluster.wait_until_healthy("alice").unwrap();
-    force_leadership(&cluster, faulty, leads, &settings);
+    force_leadership(&cluster, faulty, should_lead, &settings);
 
     let files = with_writers(&cluster, "file", |acknowledged| {
         wait_for_progress(acknowledged, 8);
-        machine.fail(Some(how)).unwrap();
+        machine.fail(Some(failure)).unwrap();
         let exit_status = cluster.wait_process(faulty).unwrap();
         assert!(!exit_status.success(), "{exit_status}");
         let log = cluster.log(faulty).unwrap();

@@ -41,7 +41,7 @@ fn gateway_calls(cluster: &Cluster) -> u64 {
     ["PutChunks", "GetChunks", "RenewReceipts"].into_iter().map(of).sum()
 }
 
-fn bytes_of_clients(cluster: &Cluster, what: &str) -> u64 {
+fn direct_client_bytes(cluster: &Cluster, what: &str) -> u64 {
     let name = format!("coffer_storage_{what}_bytes_total{{caller=\"client\"}}");
     NODES.iter().filter_map(|node| metric(cluster, node, &name)).sum()
 }
@@ -75,18 +75,18 @@ fn chunks_follow_selected_route() {
     .unwrap();
     // More than the in-flight window, so that later chunks are sent after the nodes have been probed.
     let content = noise(1, 40 * MIB + 77);
-    let (file, back) = (work.join("file"), work.join("back"));
+    let (file, downloaded) = (work.join("file"), work.join("back"));
     std::fs::write(&file, &content).unwrap();
-    let (file, back) = (file.to_str().unwrap(), back.to_str().unwrap());
+    let (file, downloaded) = (file.to_str().unwrap(), downloaded.to_str().unwrap());
 
     // Direct only: the gateway receives no chunk call.
     let put = ways(&cluster, &["--path", "direct", "put", file, "/alice/direct"]);
-    let get = ways(&cluster, &["--path", "direct", "get", "-f", "/alice/direct", back]);
-    assert_eq!(std::fs::read(back).unwrap(), content);
+    let get = ways(&cluster, &["--path", "direct", "get", "-f", "/alice/direct", downloaded]);
+    assert_eq!(std::fs::read(downloaded).unwrap(), content);
     assert!(calls(&put, "direct") > 0 && calls(&get, "direct") > 0, "{put} {get}");
     assert_eq!((calls(&put, "gateway"), calls(&get, "gateway")), (0, 0));
     assert_eq!(gateway_calls(&cluster), 0);
-    let (put, get) = (bytes_of_clients(&cluster, "put"), bytes_of_clients(&cluster, "get"));
+    let (put, get) = (direct_client_bytes(&cluster, "put"), direct_client_bytes(&cluster, "get"));
     // The client sends the third replica only if that node keeps up.
     assert!(put >= 2 * content.len() as u64, "each chunk goes to two nodes at least: {put}");
     assert!(get >= content.len() as u64, "{get}");
@@ -94,17 +94,17 @@ fn chunks_follow_selected_route() {
 
     // The automatic route waits only briefly for the nodes, so retry until it goes direct.
     wait_for("a get by the direct route", || {
-        let ways = ways(&cluster, &["get", "-f", "/alice/direct", back]);
-        assert_eq!(std::fs::read(back)?, content);
+        let ways = ways(&cluster, &["get", "-f", "/alice/direct", downloaded]);
+        assert_eq!(std::fs::read(downloaded)?, content);
         Ok((calls(&ways, "direct") > 0).then_some(()))
     })
     .unwrap();
 
     // Only through the gateway.
-    let before = bytes_of_clients(&cluster, "get");
-    let got = ways(&cluster, &["--path", "gateway", "get", "-f", "/alice/direct", back]);
-    assert_eq!(std::fs::read(back).unwrap(), content);
-    assert_eq!((calls(&got, "direct"), bytes_of_clients(&cluster, "get")), (0, before));
+    let before = direct_client_bytes(&cluster, "get");
+    let got = ways(&cluster, &["--path", "gateway", "get", "-f", "/alice/direct", downloaded]);
+    assert_eq!(std::fs::read(downloaded).unwrap(), content);
+    assert_eq!((calls(&got, "direct"), direct_client_bytes(&cluster, "get")), (0, before));
     assert!(calls(&got, "gateway") > 0 && gateway_calls(&cluster) > 0);
 }
 
@@ -116,8 +116,8 @@ fn put_falls_back_to_gateway_midway() {
     let cluster = Cluster::start().unwrap();
     let work = cluster.work_dir().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
-    let back = work.join("back");
-    let back = back.to_str().unwrap();
+    let downloaded = work.join("back");
+    let downloaded = downloaded.to_str().unwrap();
 
     // The test controls standard input, so the put stays in flight as long as needed.
     let args = ["--verbose", "--json", "put", "-", "/alice/cut"];
@@ -133,7 +133,7 @@ fn put_falls_back_to_gateway_midway() {
     };
     wait_for("chunks to come straight to the nodes", || {
         feed(&mut content, 1);
-        Ok((bytes_of_clients(&cluster, "put") > 0).then_some(()))
+        Ok((direct_client_bytes(&cluster, "put") > 0).then_some(()))
     })
     .unwrap();
     for node in NODES {
@@ -159,9 +159,9 @@ fn put_falls_back_to_gateway_midway() {
     assert!(gateway_calls(&cluster) > before);
 
     // A new client finds no direct route, and reads the same bytes.
-    let got = ways(&cluster, &["get", "-f", "/alice/cut", back]);
+    let got = ways(&cluster, &["get", "-f", "/alice/cut", downloaded]);
     assert_eq!(calls(&got, "direct"), 0, "{got}");
-    assert_eq!(std::fs::read(back).unwrap(), content);
+    assert_eq!(std::fs::read(downloaded).unwrap(), content);
     let status = cluster.status("alice").unwrap();
     assert_eq!(status["path"]["taken"], "gateway");
 }
@@ -218,7 +218,7 @@ fn nodes_reject_closed_session() {
     let mut input = put.stdin.take().unwrap();
     input.write_all(&noise(4, 8 * MIB)).unwrap();
     wait_for("chunks to come straight to the nodes", || {
-        Ok((bytes_of_clients(&cluster, "put") > 0).then_some(()))
+        Ok((direct_client_bytes(&cluster, "put") > 0).then_some(()))
     })
     .unwrap();
     cluster.coffer("alice", &["logout"]).unwrap();

@@ -41,8 +41,8 @@ async fn write(session: Session, writer: usize) -> Vec<u64> {
     for round in 0..ROUNDS {
         let (from, to) = if round % 2 == 0 { (&a, &b) } else { (&b, &a) };
         session.rename(&path(from), &path(to)).await.unwrap();
-        let own = format!("/alice/hot/own-{writer}");
-        let version = put(&session, &own, format!("{writer}/{round}")).await.unwrap();
+        let own_file = format!("/alice/hot/own-{writer}");
+        let version = put(&session, &own_file, format!("{writer}/{round}")).await.unwrap();
         assert_eq!(version, round as u64 + 1);
         let temporary = format!("/alice/hot/passing-{writer}-{round}");
         put(&session, &temporary, "gone soon".to_owned()).await.unwrap();
@@ -76,9 +76,9 @@ fn concurrent_writes_and_renames_are_atomic() {
                 while !done.load(Ordering::Relaxed) {
                     let names = names(&session).await;
                     for writer in 0..WRITERS {
-                        let at =
+                        let is_present =
                             ["a", "b"].map(|end| names.contains(&format!("token-{writer}-{end}")));
-                        assert!(at[0] != at[1], "token {writer} is at {at:?}");
+                        assert!(is_present[0] != is_present[1], "token {writer} is at {is_present:?}");
                     }
                     listings += 1;
                 }
@@ -111,8 +111,8 @@ fn concurrent_writes_and_renames_are_atomic() {
             assert_eq!(names(session).await, expected);
         }
         for writer in 0..WRITERS {
-            let own = path(&format!("/alice/hot/own-{writer}"));
-            let content = sessions[0].read_range(&own, None, 0, 100).await.unwrap();
+            let own_file = path(&format!("/alice/hot/own-{writer}"));
+            let content = sessions[0].read_range(&own_file, None, 0, 100).await.unwrap();
             assert_eq!(content, format!("{writer}/{}", ROUNDS - 1).into_bytes());
         }
     });

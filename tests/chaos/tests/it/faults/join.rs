@@ -120,15 +120,15 @@ fn rejections(cluster: &Cluster, reason: &str, id: &str) -> Vec<Value> {
 
 /// The policy's join token, and an invalid one.
 fn tokens(cluster: &Cluster) -> (PathBuf, PathBuf) {
-    let other = cluster.work_dir().unwrap().join("other-token");
+    let wrong_token = cluster.work_dir().unwrap().join("other-token");
     let token = coffer_join::token::JoinToken::random().unwrap();
-    fs::write(&other, &*token.to_text()).unwrap();
-    (cluster.cluster_dir().join("secret/join-token"), other)
+    fs::write(&wrong_token, &*token.to_text()).unwrap();
+    (cluster.cluster_dir().join("secret/join-token"), wrong_token)
 }
 
 /// Prepares a new volume, a certificate and a copy of the configuration of the server `template`.
-fn prepare_new_server(cluster: &Cluster, role: &str, like: &str) -> (PathBuf, String) {
-    let folder = cluster.work_dir().unwrap().join("newcomer").join(like);
+fn prepare_new_server(cluster: &Cluster, role: &str, template: &str) -> (PathBuf, String) {
+    let folder = cluster.work_dir().unwrap().join("newcomer").join(template);
     fs::create_dir_all(&folder).unwrap();
     let data = folder.join("data");
     let volume =
@@ -137,8 +137,8 @@ fn prepare_new_server(cluster: &Cluster, role: &str, like: &str) -> (PathBuf, St
     let id = volume["id"].as_str().unwrap().to_owned();
     let peer: ProcessId = coffer_service::tls::identity::ProcessIdentity::recorded(&data).unwrap();
     let authority = BuiltinCa::load_or_create(&cluster.cluster_dir().join("secret")).unwrap();
-    authority.issue_into(&folder.join("tls"), &[like], &peer).unwrap();
-    let config = cluster.cluster_dir().join(like).join("config.toml");
+    authority.issue_into(&folder.join("tls"), &[template], &peer).unwrap();
+    let config = cluster.cluster_dir().join(template).join("config.toml");
     fs::copy(config, folder.join("config.toml")).unwrap();
     (folder, id)
 }
@@ -197,11 +197,11 @@ impl Fixture {
 fn lost_node_is_replaced_under_load() {
     let fixture = Fixture::new();
     let cluster = &fixture.cluster;
-    let (token, other) = tokens(cluster);
+    let (token, wrong_token) = tokens(cluster);
 
     // A server with a wrong token is never admitted.
     let (folder, id) = prepare_new_server(cluster, "storage", "storage-2");
-    let stranger = UnmanagedServer::start(cluster, "storage", &folder, &other);
+    let unauthorised = UnmanagedServer::start(cluster, "storage", &folder, &wrong_token);
     wait_for("the stranger to be refused", || {
         Ok((!rejections(cluster, "WRONG_TOKEN", &id).is_empty()).then_some(()))
     })
@@ -220,7 +220,7 @@ fn lost_node_is_replaced_under_load() {
     let node = status.nodes.iter().find(|node| node.id == new).unwrap();
     assert!(node.in_layout && node.chunks > 0, "{node:#?}");
     assert!(status.nodes.iter().all(|node| node.id != id), "the stranger got in");
-    drop(stranger);
+    drop(unauthorised);
     let log = fs::read_to_string(cluster.cluster_dir().join("storage-2/log")).unwrap();
     assert!(log.contains("this process has the place of a lost volume"), "{log}");
 

@@ -21,8 +21,8 @@ fn large_file_has_bounded_memory_and_update_cost() {
     let mut file = File::create(&path).unwrap();
     let mut block = vec![0u8; MIB as usize];
     for number in 0..FILE_BYTES / MIB {
-        for (at, byte) in block.iter_mut().enumerate() {
-            *byte = (at as u64).wrapping_mul(0x9E37_79B9 + number).to_be_bytes()[4];
+        for (offset_in_block, byte) in block.iter_mut().enumerate() {
+            *byte = (offset_in_block as u64).wrapping_mul(0x9E37_79B9 + number).to_be_bytes()[4];
         }
         file.write_all(&block).unwrap();
     }
@@ -61,10 +61,10 @@ fn large_file_has_bounded_memory_and_update_cost() {
 
     file.write_all_at(&[0xA5; 4096], offset).unwrap();
     file.write_all_at(&vec![0x5A; MIB as usize], FILE_BYTES).unwrap();
-    let back = work.join("back");
-    cluster.coffer("alice", &["get", "/alice/file", back.to_str().unwrap()]).unwrap();
-    let same = std::process::Command::new("cmp").arg(&path).arg(&back).status().unwrap();
-    assert!(same.success(), "the file that came back differs");
+    let downloaded = work.join("back");
+    cluster.coffer("alice", &["get", "/alice/file", downloaded.to_str().unwrap()]).unwrap();
+    let comparison = std::process::Command::new("cmp").arg(&path).arg(&downloaded).status().unwrap();
+    assert!(comparison.success(), "the file that came back differs");
     for name in cluster.processes().unwrap() {
         let peak = cluster.peak_memory(&name).unwrap();
         assert!(peak < MEMORY_MAX, "{name} had {} MiB resident", peak / MIB);

@@ -51,17 +51,17 @@ fn run_scenario(testbed: &mut Testbed, seed: u64, steps: &[Vec<Injection>]) -> R
             .flatten()
             .any(|injection| injection.fault == Fault::Full && role(injection.role))
     };
-    let mut small = Vec::new();
+    let mut small_volumes = Vec::new();
     if testbed.can_mount() {
         let members = is_filled(|role| matches!(role, Role::Leader | Role::Follower));
         let nodes = is_filled(|role| role == Role::Storage);
         let is_small = |name: &str| {
             members && name.starts_with("metadata") || nodes && name.starts_with("storage")
         };
-        small.extend(testbed.processes.iter().map(|it| it.name.clone()).filter(|it| is_small(it)));
+        small_volumes.extend(testbed.processes.iter().map(|it| it.name.clone()).filter(|it| is_small(it)));
     }
-    testbed.set_up(&small)?;
-    let up = began.elapsed();
+    testbed.set_up(&small_volumes)?;
+    let startup_time = began.elapsed();
     let ledger = Ledger::new();
     let mut clients = Vec::new();
     for number in 0..CLIENTS {
@@ -86,16 +86,16 @@ fn run_scenario(testbed: &mut Testbed, seed: u64, steps: &[Vec<Injection>]) -> R
         ledger.done.load(Ordering::Relaxed),
         ledger.failed().len(),
         ledger.events().len(),
-        up.as_secs_f64(),
+        startup_time.as_secs_f64(),
         began.elapsed().as_secs_f64()
     );
     testbed.clear()
 }
 
 fn wait_for_progress(ledger: &Ledger, more: u64) -> Result<()> {
-    let wanted = ledger.done.load(Ordering::Relaxed) + more;
+    let target = ledger.done.load(Ordering::Relaxed) + more;
     wait_for("clients to make progress", || {
-        Ok((ledger.done.load(Ordering::Relaxed) >= wanted).then_some(()))
+        Ok((ledger.done.load(Ordering::Relaxed) >= target).then_some(()))
     })
 }
 

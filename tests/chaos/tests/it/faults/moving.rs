@@ -67,9 +67,9 @@ impl Worker {
                     Err(error) => report.failures.push(format!("put in round {round}: {error}")),
                 }
                 // Read a file from an earlier round.
-                let other = (round * 7) % FILES;
-                if let Some(expected) = report.content.get(&other) {
-                    match session.read_range(&path(other), None, 0, u64::MAX).await {
+                let earlier_file = (round * 7) % FILES;
+                if let Some(expected) = report.content.get(&earlier_file) {
+                    match session.read_range(&path(earlier_file), None, 0, u64::MAX).await {
                         Ok(found) if found == *expected => {}
                         Ok(_) => report.failures.push(format!("round {round}: other content")),
                         Err(error) => {
@@ -173,8 +173,8 @@ fn zone_loss_causes_no_errors() {
     cluster.kill("storage-6").unwrap();
     cluster.coffer("alice", &["put", file.to_str().unwrap(), "/alice/after"]).unwrap();
     wait_for("the members to miss both nodes", || {
-        let gone = status().nodes.iter().filter(|node| !node.reachable).count();
-        Ok((gone == 2).then_some(()))
+        let unreachable = status().nodes.iter().filter(|node| !node.reachable).count();
+        Ok((unreachable == 2).then_some(()))
     })
     .unwrap();
     for path in ["/alice/before", "/alice/after"] {

@@ -45,11 +45,11 @@ fn lost_chunks_are_reported_with_their_file() {
     let before = segments(&cluster);
     put("bad", 2);
     let mut damaged = 0;
-    for (path, now) in segments(&cluster) {
+    for (path, current) in segments(&cluster) {
         let previous = before.iter().find(|(known, _)| *known == path);
         let previous = previous.map_or(&[][..], |(_, bytes)| bytes);
-        let is_new = |at: &usize| previous.get(*at) != now.get(*at);
-        let written: Vec<usize> = (0..now.len()).filter(is_new).collect();
+        let is_new = |offset: &usize| previous.get(*offset) != current.get(*offset);
+        let written: Vec<usize> = (0..current.len()).filter(is_new).collect();
         // The middle of the new bytes is chunk data, not a record header.
         let Some(middle) = written.get(written.len() / 2) else { continue };
         let file = fs::File::options().write(true).open(&path).unwrap();
@@ -65,12 +65,12 @@ fn lost_chunks_are_reported_with_their_file() {
     assert_eq!(report["damaged"][0]["path"], "/alice/bad", "{report}");
     assert!(report["damaged"][0]["reason"].as_str().unwrap().contains("chunk "), "{report}");
 
-    let page = wait_for("the loss to be reported", || {
-        let page = cluster.coffer("alice", &["status"])?;
-        Ok(page.contains("1 chunks are lost").then_some(page))
+    let output = wait_for("the loss to be reported", || {
+        let output = cluster.coffer("alice", &["status"])?;
+        Ok(output.contains("1 chunks are lost").then_some(output))
     })
     .unwrap();
-    assert!(page.contains("coffer check PATH") && !page.contains("automatic"), "{page}");
+    assert!(output.contains("coffer check PATH") && !output.contains("automatic"), "{output}");
     let log = |args: &[&str]| {
         let args = [&["audit", "log", "--action", "lose_chunk", "--json"], args].concat();
         wait_for("the loss to be audited", || {

@@ -20,8 +20,8 @@ fn diagnostics_report_unreachable_node() {
     let report: Value = serde_json::from_str(&coffer(&["doctor", "--json"])).unwrap();
     assert_eq!(report["well"], true, "{report}");
     assert!(check(&report, "session")["detail"].as_str().unwrap().starts_with("alice, until"));
-    let page = coffer(&["status"]);
-    assert!(page.starts_with("healthy: "), "{page}");
+    let status_text = coffer(&["status"]);
+    assert!(status_text.starts_with("healthy: "), "{status_text}");
     let status = cluster.status("alice").unwrap();
     assert_eq!(status["well"], true, "{status}");
     assert!(status["nodes"][0]["quarantined_chunks"].is_u64(), "{status}");
@@ -51,10 +51,10 @@ fn diagnostics_report_unreachable_node() {
     assert!(problem["what"].as_str().unwrap().contains("is unreachable"), "{report}");
     assert!(problem["fix"].as_str().unwrap().contains("coffer storage"), "{report}");
     assert_eq!(check(&report, "metadata members")["state"], "ok", "{report}");
-    let page = coffer(&["status"]);
+    let status_text = coffer(&["status"]);
     // A machine whose disk is nearly full adds warnings.
-    let (first, rest) = page.split_once('\n').unwrap();
-    assert!(first.starts_with("1 problem") && rest.starts_with("! storage node "), "{page}");
+    let (first, rest) = status_text.split_once('\n').unwrap();
+    assert!(first.starts_with("1 problem") && rest.starts_with("! storage node "), "{status_text}");
 
     // If the cluster is unreachable, the root cause is reported and dependent checks are skipped.
     let lost = cluster.run("bob", &["doctor", "--json", "--server", "127.0.0.1:9"]).unwrap();

@@ -34,7 +34,7 @@ use crate::api::encrypted::{channel, with_proof};
 
 const MIB: usize = 1 << 20;
 /// The time within which a peer's new address must be known (docs/peers.md).
-const MOVED_WITHIN: Duration = Duration::from_secs(5);
+const ADDRESS_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A child process, usually `coffer peer`, that is killed on drop.
 struct Peer(Child);
@@ -385,7 +385,7 @@ fn peers_discover_each_other_on_lan() {
     wait_for("its new address", || {
         let elapsed = moved.elapsed();
         let is_known = bob.coffer(&["peers"]).contains("10.88.0.22:");
-        assert!(is_known || elapsed < MOVED_WITHIN, "unknown after {elapsed:?}");
+        assert!(is_known || elapsed < ADDRESS_CHANGE_TIMEOUT, "unknown after {elapsed:?}");
         Ok(is_known.then_some(()))
     })
     .unwrap();

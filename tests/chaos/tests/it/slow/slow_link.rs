@@ -25,9 +25,9 @@ fn forward_throttled(mut from: TcpStream, mut to: TcpStream, direction: Directio
         let mut packet = [0; 1400];
         while let Ok(length @ 1..) = from.read(&mut packet) {
             let sent = {
-                let mut free = direction.lock();
-                *free = Instant::now().max(*free) + TIME_PER_BYTE * length as u32;
-                *free
+                let mut idle_at = direction.lock();
+                *idle_at = Instant::now().max(*idle_at) + TIME_PER_BYTE * length as u32;
+                *idle_at
             };
             sleep_until(sent);
             if sender.send((sent + DELAY, packet[..length].to_vec())).is_err() {

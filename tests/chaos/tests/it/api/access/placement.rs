@@ -191,15 +191,15 @@ async fn undoing_rollback_keeps_later_writes(users: &Users<'_>) {
     let path = "/alice/p";
     let now =
         call!(users, restore, RestoreRequest { path: path, at_revision: u64::MAX, dry_run: true });
-    let then = now.unwrap().revision_before;
+    let revision = now.unwrap().revision_before;
     call!(users, r#move, MoveRequest { from: "/alice/p/out", to: "/alice/p/hr/in" }).unwrap();
     users.put("/alice/p/extra", "x").await;
     let plan =
-        call!(users, restore, RestoreRequest { path: path, at_revision: then, dry_run: true })
+        call!(users, restore, RestoreRequest { path: path, at_revision: revision, dry_run: true })
             .unwrap();
     assert_eq!(gains(&plan.access), ["/alice/p/out: bob"]);
     assert!(plan.removed.contains(&"/alice/p/extra".to_owned()), "{plan:?}");
-    let done = call!(users, restore, RestoreRequest { path: path, at_revision: then }).unwrap();
+    let rollback = call!(users, restore, RestoreRequest { path: path, at_revision: revision }).unwrap();
     assert!(users.bob_reads("/alice/p/out").await);
 
     put(users.channel, users.bob, "/alice/p/later", "by bob").await.unwrap();
@@ -209,8 +209,8 @@ async fn undoing_rollback_keeps_later_writes(users: &Users<'_>) {
             restore,
             RestoreRequest {
                 path: path,
-                at_revision: done.revision_before,
-                dry_run_revision: done.revision_after,
+                at_revision: rollback.revision_before,
+                dry_run_revision: rollback.revision_after,
                 dry_run: dry_run
             }
         );

@@ -21,12 +21,12 @@ impl Release {
         serde_json::from_str(&self.coffer(&[&["--json", "node", "list"], flags].concat())).unwrap()
     }
 
-    fn wait_for_waiting(&self, count: usize) -> Vec<Value> {
+    fn wait_for_pending_nodes(&self, count: usize) -> Vec<Value> {
         let listed = || Ok(Some(self.nodes(&["--waiting"])).filter(|it| it.len() == count));
         wait_for(&format!("{count} waiting nodes"), listed).unwrap()
     }
 
-    fn failure(&self, args: &[&str]) -> String {
+    fn stderr_of_failed_command(&self, args: &[&str]) -> String {
         let output = self.run(args);
         assert!(!output.status.success(), "{args:?}");
         String::from_utf8(output.stderr).unwrap()
@@ -51,7 +51,7 @@ fn only_node_at_configured_address_is_admitted() {
     release.edit("storage-impostor", &release.address("storage-impostor"), &address);
     release.edit("storage-3", "report_every", "zone = \"east\"\nreport_every");
     release.start("storage-impostor");
-    let impostor = release.wait_for_waiting(1).remove(0);
+    let impostor = release.wait_for_pending_nodes(1).remove(0);
     assert_eq!(impostor["address"], address);
 
     release.kill("authority");
@@ -71,16 +71,16 @@ fn only_node_at_configured_address_is_admitted() {
     });
     let added = added.unwrap();
     assert!(added["zone"] == "east" && added["weight"] == 2, "{added}");
-    assert_eq!(release.wait_for_waiting(1), [impostor]);
+    assert_eq!(release.wait_for_pending_nodes(1), [impostor]);
 
     release.start("storage-4");
     let (address, admin) = (release.address("storage-4"), release.dir().join("secrets"));
-    let waiting = release.wait_for_waiting(2).into_iter().find(|node| node["address"] == address);
+    let waiting = release.wait_for_pending_nodes(2).into_iter().find(|node| node["address"] == address);
     let waiting = waiting.unwrap();
     assert_eq!(release.coffer(&["node", "list"]).matches("waiting").count(), 2);
     let add = ["node", "add", "--admin-key", admin.to_str().unwrap()];
-    assert!(release.failure(&[&add[..], &["localhost"]].concat()).contains("several waiting"));
-    assert!(release.failure(&[&add[..], &["nobody"]].concat()).contains("no storage node named"));
+    assert!(release.stderr_of_failed_command(&[&add[..], &["localhost"]].concat()).contains("several waiting"));
+    assert!(release.stderr_of_failed_command(&[&add[..], &["nobody"]].concat()).contains("no storage node named"));
     release.coffer(&[&add[..], &[&address, "--wait"]].concat());
     // A script that adds the node by its ID still succeeds.
     let [id, key] = ["id", "public_key"].map(|field| waiting[field].as_str().unwrap());

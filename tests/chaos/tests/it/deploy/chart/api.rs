@@ -71,10 +71,10 @@ impl Api {
     }
 
     /// Removes or replaces a Secret, and returns the previous one.
-    pub(crate) fn swap_secret(&self, name: &str, with: Option<Secret>) -> Option<Secret> {
+    pub(crate) fn swap_secret(&self, name: &str, replacement: Option<Secret>) -> Option<Secret> {
         let mut state = self.state.lock();
         let previous = state.secrets.remove(name);
-        state.secrets.extend(with.map(|secret| (name.to_owned(), secret)));
+        state.secrets.extend(replacement.map(|secret| (name.to_owned(), secret)));
         previous
     }
 
@@ -147,7 +147,7 @@ impl Api {
         let Some(account) = state.tokens.get(token) else {
             return Ok(error_response(401, "Unauthorized"));
         };
-        let all = format!("/api/v1/namespaces/{NAMESPACE}/secrets");
+        let secrets_path = format!("/api/v1/namespaces/{NAMESPACE}/secrets");
         if let Some((_, resource)) = path.split_once(&format!("/namespaces/{NAMESPACE}/"))
             && let Some(items) = state.listed.get(resource)
         {
@@ -164,7 +164,7 @@ impl Api {
                 found.map_or_else(|| error_response(404, "NotFound"), |map| (200, map.clone()))
             );
         }
-        match (method, path.strip_prefix(&all)) {
+        match (method, path.strip_prefix(&secrets_path)) {
             ("GET", Some(rest)) if rest.starts_with('/') => {
                 let name = &rest[1..];
                 if !state.allows(account, "get", "secrets", Some(name)) {

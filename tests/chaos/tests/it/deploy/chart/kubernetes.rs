@@ -50,12 +50,12 @@ pub(crate) fn missing_prerequisite() -> Option<String> {
     // A container may forbid these operations.
     let script = "ip link add name try type bridge && \
                   ip link add name try0 type veth peer name try1 && mount -t tmpfs try /tmp";
-    let tried = std::process::Command::new("unshare")
+    let namespace_check = std::process::Command::new("unshare")
         .args([
             "--net", "--mount", "--pid", "--fork", "--cgroup", "--uts", "--ipc", "sh", "-c", script,
         ])
         .output();
-    match tried {
+    match namespace_check {
         Ok(output) if output.status.success() => None,
         Ok(output) => Some(format!(
             "namespaces cannot be made: {}",
@@ -181,8 +181,8 @@ impl Kubernetes {
 
     /// Kills a pod and removes its volume, as if its machine were lost.
     pub(crate) fn lose_volume(&mut self, name: &str) -> Result<()> {
-        let at = self.pods.iter().position(|pod| pod.name == name).context("the pod exists")?;
-        let mut pod = self.pods.remove(at);
+        let index = self.pods.iter().position(|pod| pod.name == name).context("the pod exists")?;
+        let mut pod = self.pods.remove(index);
         pod.kill(&self.node)?;
         let claim = claim_dir(self.dir.path(), &format!("data-{name}"));
         Ok(fs::rename(&claim, self.dir.path().join(format!("lost-{name}-{}", self.started)))?)
@@ -226,13 +226,13 @@ impl Kubernetes {
 
     /// Probes all pods and removes those that have terminated. Fails if one exits unexpectedly.
     fn poll_pods(&mut self) -> Result<()> {
-        let mut at = 0;
-        while at < self.pods.len() {
-            let pod = &mut self.pods[at];
+        let mut index = 0;
+        while index < self.pods.len() {
+            let pod = &mut self.pods[index];
             match pod.poll(&self.node)? {
-                None => at += 1,
+                None => index += 1,
                 Some(status) => {
-                    let pod = self.pods.remove(at);
+                    let pod = self.pods.remove(index);
                     ensure!(
                         pod.is_stopping() && status.success(),
                         "{} ended with {status}{}\n{}",
@@ -240,16 +240,16 @@ impl Kubernetes {
                         if pod.is_stopping() { "" } else { " unexpectedly" },
                         pod.log_tail()
                     );
-                    self.note_start_time(&pod);
+                    self.record_start_time(&pod);
                 }
             }
         }
         Ok(())
     }
 
-    fn note_start_time(&mut self, pod: &Pod) {
-        if let Some((work, known)) = pod.start_times() {
-            self.start_times.push((pod.name.clone(), work, known));
+    fn record_start_time(&mut self, pod: &Pod) {
+        if let Some((ready_after, probed_after)) = pod.start_times() {
+            self.start_times.push((pod.name.clone(), ready_after, probed_after));
         }
     }
 
@@ -314,9 +314,9 @@ impl Kubernetes {
             self.pods.push(pod);
         }
         for ordinal in (0..replicas).rev() {
-            let named = format!("{name}-{ordinal}");
+            let pod_name = format!("{name}-{ordinal}");
             let pod =
-                self.pods.iter_mut().find(|pod| pod.name == named).context("the pod exists")?;
+                self.pods.iter_mut().find(|pod| pod.name == pod_name).context("the pod exists")?;
             if pod.is_stopping() {
                 return Ok(false);
             }
@@ -338,10 +338,10 @@ impl Kubernetes {
         let spec = deployment.spec.clone().context("a Deployment has a spec")?;
         let revision = self.revision(&owner, &spec.template)?;
         let min_ready = Duration::from_secs(u64::try_from(spec.min_ready_seconds.unwrap_or(0))?);
-        let scaled = self.rendered.autoscalers.iter().filter_map(|it| it.spec.as_ref());
-        let scaled = scaled.into_iter().find(|it| it.scale_target_ref.name == name);
-        let scaled = scaled.and_then(|it| it.min_replicas);
-        let replicas = usize::try_from(spec.replicas.or(scaled).unwrap_or(1))?;
+        let autoscaler = self.rendered.autoscalers.iter().filter_map(|it| it.spec.as_ref());
+        let autoscaler = autoscaler.into_iter().find(|it| it.scale_target_ref.name == name);
+        let autoscaler = autoscaler.and_then(|it| it.min_replicas);
+        let replicas = usize::try_from(spec.replicas.or(autoscaler).unwrap_or(1))?;
         let strategy = spec.strategy.as_ref().and_then(|it| it.rolling_update.as_ref());
         let bound = |value: Option<&IntOrString>| match value {
             Some(IntOrString::Int(count)) => Ok(usize::try_from(*count)?),
@@ -350,21 +350,21 @@ impl Kubernetes {
         let surge = bound(strategy.and_then(|it| it.max_surge.as_ref()))?;
         let unavailable = bound(strategy.and_then(|it| it.max_unavailable.as_ref()))?;
         ensure!(surge + unavailable > 0, "{owner} can never be replaced");
-        let own: Vec<usize> = (0..self.pods.len())
-            .filter(|at| self.pods[*at].owner == owner && !self.pods[*at].is_stopping())
+        let active_pods: Vec<usize> = (0..self.pods.len())
+            .filter(|index| self.pods[*index].owner == owner && !self.pods[*index].is_stopping())
             .collect();
         let (new, old): (Vec<usize>, Vec<usize>) =
-            own.iter().partition(|at| self.pods[**at].revision == revision);
-        if new.len() < replicas && own.len() < replicas + surge {
+            active_pods.iter().partition(|index| self.pods[**index].revision == revision);
+        if new.len() < replicas && active_pods.len() < replicas + surge {
             let pod = format!("{name}-{}", self.started);
             let pod = self.start_pod(&owner, &spec.template, &pod, &BTreeMap::new(), None)?;
             self.pods.push(pod);
             return Ok(false);
         }
-        let available = own.iter().filter(|at| self.pods[**at].is_available(min_ready)).count();
-        if let Some(at) = old.first() {
+        let available = active_pods.iter().filter(|index| self.pods[**index].is_available(min_ready)).count();
+        if let Some(index) = old.first() {
             if available + unavailable > replicas {
-                self.pods[*at].stop(&self.node);
+                self.pods[*index].stop(&self.node);
             }
             return Ok(false);
         }
@@ -377,7 +377,7 @@ impl Kubernetes {
     pub(crate) fn start_times(&mut self) -> Vec<(String, Duration, Duration)> {
         let mut times = self.start_times.clone();
         for pod in &self.pods {
-            times.extend(pod.start_times().map(|(work, known)| (pod.name.clone(), work, known)));
+            times.extend(pod.start_times().map(|(ready_after, probed_after)| (pod.name.clone(), ready_after, probed_after)));
         }
         times
     }

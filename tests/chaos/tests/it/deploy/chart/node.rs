@@ -93,13 +93,13 @@ impl Node {
             .stdin(Stdio::null())
             .spawn()
             .context("cannot make a network namespace")?;
-        let (ours, its) = ("/proc/thread-self/ns/net", format!("/proc/{}/ns/net", holder.id()));
-        let outside = fs::read_link(ours)?;
+        let (own_namespace, holder_namespace) = ("/proc/thread-self/ns/net", format!("/proc/{}/ns/net", holder.id()));
+        let host_namespace = fs::read_link(own_namespace)?;
         wait_for("a network namespace", || {
-            Ok(fs::read_link(&its).is_ok_and(|it| it != outside).then_some(()))
+            Ok(fs::read_link(&holder_namespace).is_ok_and(|it| it != host_namespace).then_some(()))
         })?;
-        move_into_link_name_space(File::open(&its)?.as_fd(), Some(LinkNameSpaceType::Network))?;
-        ensure!(fs::read_link(ours)? != outside, "this thread is still in the machine's network");
+        move_into_link_name_space(File::open(&holder_namespace)?.as_fd(), Some(LinkNameSpaceType::Network))?;
+        ensure!(fs::read_link(own_namespace)? != host_namespace, "this thread is still in the machine's network");
         ip("link set lo up")?;
         ip("link add bridge type bridge")?;
         ip(&format!("address add {HOST}/16 dev bridge"))?;
@@ -176,9 +176,9 @@ impl Node {
         book(&self.book).services.insert(name.clone(), service_entry);
         if let (Some(address), None) = (address, known) {
             for port in spec.ports.iter().flatten() {
-                let at = SocketAddr::from((address, u16::try_from(port.port)?));
+                let listen_address = SocketAddr::from((address, u16::try_from(port.port)?));
                 let target = port.target_port.clone().unwrap_or(IntOrString::Int(port.port));
-                let listener = self.runtime.block_on(TcpListener::bind(at))?;
+                let listener = self.runtime.block_on(TcpListener::bind(listen_address))?;
                 let book = Arc::clone(&self.book);
                 self.runtime.spawn(proxy_service(listener, name.clone(), target, book));
             }
@@ -275,18 +275,18 @@ const TYPE_A: u16 = 1;
 const NO_SUCH_NAME: u8 = 3;
 
 fn answer(query: &[u8], book: &Registry) -> Option<Vec<u8>> {
-    let (mut at, mut labels) = (HEADER_BYTES, Vec::new());
+    let (mut offset, mut labels) = (HEADER_BYTES, Vec::new());
     loop {
-        let length = usize::from(*query.get(at)?);
-        at += 1;
+        let length = usize::from(*query.get(offset)?);
+        offset += 1;
         if length == 0 {
             break;
         }
-        labels.push(std::str::from_utf8(query.get(at..at + length)?).ok()?.to_lowercase());
-        at += length;
+        labels.push(std::str::from_utf8(query.get(offset..offset + length)?).ok()?.to_lowercase());
+        offset += length;
     }
-    let query_type = u16::from_be_bytes(query.get(at..at + 2)?.try_into().ok()?);
-    let end = at + 4;
+    let query_type = u16::from_be_bytes(query.get(offset..offset + 2)?.try_into().ok()?);
+    let end = offset + 4;
     let found = addresses(&labels.join("."), book);
     let records: &[Ipv4Addr] =
         if query_type == TYPE_A { found.as_deref().unwrap_or(&[]) } else { &[] };

@@ -102,16 +102,16 @@ impl Plan {
             rendered.accounts.iter().any(|it| it.metadata.name.as_deref() == Some(account)),
             "there is no ServiceAccount {account}"
         );
-        let (pod, own) = (
+        let (pod, container_security) = (
             spec.security_context.clone().unwrap_or_default(),
             container.security_context.clone().unwrap_or_default(),
         );
-        let user = own.run_as_user.or(pod.run_as_user).unwrap_or(10001);
+        let user = container_security.run_as_user.or(pod.run_as_user).unwrap_or(10001);
         ensure!(
-            user != 0 || own.run_as_non_root.or(pod.run_as_non_root) != Some(true),
+            user != 0 || container_security.run_as_non_root.or(pod.run_as_non_root) != Some(true),
             "this container must not run as root, and would"
         );
-        let dropped = own.capabilities.as_ref().and_then(|it| it.drop.as_ref());
+        let dropped = container_security.capabilities.as_ref().and_then(|it| it.drop.as_ref());
         let env = environment(container, identity)?;
         let args = container.args.iter().flatten().map(|arg| expand(arg, &env)).collect();
         let labels = template.metadata.as_ref().and_then(|it| it.labels.clone());
@@ -123,11 +123,11 @@ impl Plan {
             env: env.into_iter().collect(),
             mounts: Vec::new(),
             user: u32::try_from(user)?,
-            group: u32::try_from(own.run_as_group.or(pod.run_as_group).unwrap_or(user))?,
+            group: u32::try_from(container_security.run_as_group.or(pod.run_as_group).unwrap_or(user))?,
             fs_group_id: pod.fs_group.map(u32::try_from).transpose()?,
-            no_new_privileges: own.allow_privilege_escalation == Some(false),
+            no_new_privileges: container_security.allow_privilege_escalation == Some(false),
             no_capabilities: dropped.is_some_and(|it| it.iter().any(|it| it == "ALL")),
-            read_only_root: own.read_only_root_filesystem == Some(true),
+            read_only_root: container_security.read_only_root_filesystem == Some(true),
             memory_bytes: limits.get("memory").map(units).transpose()?,
             cpu_thousandths: limits.get("cpu").map(thousandths).transpose()?,
             ports: BTreeMap::new(),
@@ -195,9 +195,9 @@ fn value(variable: &EnvVar, env: &[(String, String)], identity: &Identity<'_>) -
 /// Expands `$(NAME)` as Kubernetes does: `$$` is a dollar sign, and unknown names are left unchanged.
 fn expand(text: &str, env: &[(String, String)]) -> String {
     let (mut out, mut rest) = (String::new(), text);
-    while let Some(at) = rest.find('$') {
-        out.push_str(&rest[..at]);
-        rest = &rest[at + 1..];
+    while let Some(dollar) = rest.find('$') {
+        out.push_str(&rest[..dollar]);
+        rest = &rest[dollar + 1..];
         if let Some(after) = rest.strip_prefix('$') {
             out.push('$');
             rest = after;

@@ -47,14 +47,14 @@ const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 const CPU_WEIGHT_THREADS: u32 = 16;
 
 /// Runs in the node's namespace: creates a veth pair on the bridge, then the pod's namespaces.
-const OUTSIDE: &str = r#"
+const NODE_SCRIPT: &str = r#"
 ip link add name "$LINK" type veth peer name "$LINK-p"
 ip link set "$LINK" master bridge up
 exec unshare --net --uts --ipc --mount --propagation private sh -euc "$INSIDE" sh "$@"
 "#;
 
 /// Runs in the pod's namespaces: sets up the interface, root and volumes, then creates the container's namespaces.
-const INSIDE: &str = r#"
+const POD_SCRIPT: &str = r#"
 nsenter --net="/proc/$NODE/ns/net" ip link set "$LINK-p" netns $$
 ip link set lo up
 ip link set "$LINK-p" name eth0
@@ -68,7 +68,7 @@ exec unshare --cgroup --pid --fork --kill-child sh -euc "$CONTAINER" sh "$@"
 "#;
 
 /// Runs in the container's namespaces: mounts `/proc`, which needs the new PID namespace.
-const CONTAINER: &str = r#"
+const CONTAINER_SCRIPT: &str = r#"
 mount -t proc -o nosuid,nodev,noexec proc "$ROOT/proc"
 mount -o "remount,$ROOT_MODE" "$ROOT"
 exec "$@"
@@ -189,31 +189,31 @@ impl Pod {
         revision: &str,
         subdomain: Option<String>,
     ) -> Result<Self> {
-        let own = context.dir.join("pods").join(format!("{}-{}", plan.name, context.number));
-        fs::create_dir_all(own.join("root"))?;
+        let pod_dir = context.dir.join("pods").join(format!("{}-{}", plan.name, context.number));
+        fs::create_dir_all(pod_dir.join("root"))?;
         let address = address_of(context.number)?;
         let groups = create_cgroups(&plan, context.number)?;
-        let log = own.join("log");
+        let log = pod_dir.join("log");
         let (output, writer) = log_pipe(&log, &plan)?;
-        let mounts = mounts(&plan, context, &own, &groups)?;
+        let mounts = mounts(&plan, context, &pod_dir, &groups)?;
         let mut inside = vec!["env".to_owned(), "-i".to_owned()];
         inside.extend(plan.env.iter().map(|(name, value)| format!("{name}={value}")));
         inside.push(found("chroot")?.display().to_string());
-        inside.push(own.join("root").display().to_string());
+        inside.push(pod_dir.join("root").display().to_string());
         inside.extend(drop_privileges_command(&plan, &context.image.linker));
         let mut command = Command::new("setpriv");
         command
-            .args(["--pdeathsig", "KILL", "sh", "-euc", OUTSIDE, "sh"])
+            .args(["--pdeathsig", "KILL", "sh", "-euc", NODE_SCRIPT, "sh"])
             .args(&inside)
             .args(&plan.args)
-            .env("INSIDE", INSIDE)
-            .env("CONTAINER", CONTAINER)
+            .env("INSIDE", POD_SCRIPT)
+            .env("CONTAINER", CONTAINER_SCRIPT)
             .env("LINK", format!("pod{}", context.number))
             .env("NODE", context.node.holder().to_string())
             .env("ADDRESS", address.to_string())
             .env("GATEWAY", HOST.to_string())
             .env("POD", &plan.name)
-            .env("ROOT", own.join("root"))
+            .env("ROOT", pod_dir.join("root"))
             .env("ROOT_MODE", if plan.read_only_root { "ro" } else { "rw" })
             .env(
                 "JOIN",
@@ -323,14 +323,14 @@ impl Pod {
         };
         let all = |id: u32| [id; 4].map(|id| id.to_string()).join(" ");
         let groups = plan.fs_group_id.map(|group| group.to_string()).unwrap_or_default();
-        let rights = "0".repeat(16);
+        let no_capabilities_mask = "0".repeat(16);
         for (key, expected, is_required) in [
             ("Uid", all(plan.user), true),
             ("Gid", all(plan.group), true),
             ("Groups", groups, true),
             ("NoNewPrivs", "1".to_owned(), plan.no_new_privileges),
-            ("CapEff", rights.clone(), plan.no_capabilities),
-            ("CapBnd", rights, plan.no_capabilities),
+            ("CapEff", no_capabilities_mask.clone(), plan.no_capabilities),
+            ("CapBnd", no_capabilities_mask, plan.no_capabilities),
         ] {
             let found = status_field(key);
             ensure!(!is_required || found == expected, "{}: {key} is {found}", self.name);
@@ -523,22 +523,22 @@ fn drop_privileges_command(plan: &Plan, linker: &str) -> Vec<String> {
 /// Creates the cgroups for the pod's limits, where this machine allows it.
 fn create_cgroups(plan: &Plan, number: u32) -> Result<Vec<PathBuf>> {
     let name = format!("coffer-chart-{}", std::process::id());
-    let mut bounds: Vec<(&str, &str, String)> = Vec::new();
+    let mut limits: Vec<(&str, &str, String)> = Vec::new();
     let unified = Path::new(CGROUP_ROOT).join("cgroup.controllers").exists();
     if let Some(bytes) = plan.memory_bytes {
         let file = if unified { "memory.max" } else { "memory.limit_in_bytes" };
-        bounds.push(("memory", file, bytes.to_string()));
+        limits.push(("memory", file, bytes.to_string()));
     }
     if let Some(thousandths) = plan.cpu_thousandths {
         // The quota is per 100 ms, the kernel's default period.
         let quota = thousandths * 100;
         match unified {
-            true => bounds.push(("cpu", "cpu.max", format!("{quota} 100000"))),
-            false => bounds.push(("cpu", "cpu.cfs_quota_us", quota.to_string())),
+            true => limits.push(("cpu", "cpu.max", format!("{quota} 100000"))),
+            false => limits.push(("cpu", "cpu.cfs_quota_us", quota.to_string())),
         }
     }
     let mut joined: Vec<PathBuf> = Vec::new();
-    for (controller, file, bound) in bounds {
+    for (controller, file, limit) in limits {
         let root = if unified {
             PathBuf::from(CGROUP_ROOT)
         } else {
@@ -557,7 +557,7 @@ fn create_cgroups(plan: &Plan, number: u32) -> Result<Vec<PathBuf>> {
                     if unified { ("cpu.weight", 100) } else { ("cpu.shares", 1024) };
                 fs::write(parent_group.join(file), (thread * CPU_WEIGHT_THREADS).to_string())?;
             }
-            fs::write(group.join(file), bound)
+            fs::write(group.join(file), limit)
         });
         match result {
             Ok(()) if joined.contains(&group) => {}
@@ -573,8 +573,8 @@ fn create_cgroups(plan: &Plan, number: u32) -> Result<Vec<PathBuf>> {
 }
 
 /// The shell script that mounts the root and the volumes.
-fn mounts(plan: &Plan, context: &PodContext<'_>, own: &Path, groups: &[PathBuf]) -> Result<String> {
-    let root = own.join("root");
+fn mounts(plan: &Plan, context: &PodContext<'_>, pod_dir: &Path, groups: &[PathBuf]) -> Result<String> {
+    let root = pod_dir.join("root");
     let mut lines = vec![format!("mount -t tmpfs -o mode=0755 pod {}", quoted(&root))];
     let mut bind = |from: &Path, at: &str, read_only: bool| {
         let to = root.join(at.trim_start_matches('/'));
@@ -593,7 +593,7 @@ fn mounts(plan: &Plan, context: &PodContext<'_>, own: &Path, groups: &[PathBuf])
         let path = format!("/dev/{device}");
         bind(Path::new(&path), &path, false);
     }
-    let termination_log = own.join("last-words");
+    let termination_log = pod_dir.join("last-words");
     File::create(&termination_log)?.set_permissions(fs::Permissions::from_mode(0o666))?;
     bind(&termination_log, TERMINATION_LOG, false);
     for (name, text) in [
@@ -613,7 +613,7 @@ fn mounts(plan: &Plan, context: &PodContext<'_>, own: &Path, groups: &[PathBuf])
         ),
         ("hostname", format!("{}\n", plan.name)),
     ] {
-        let file = own.join(name);
+        let file = pod_dir.join(name);
         fs::write(&file, text)?;
         bind(&file, &format!("/etc/{name}"), true);
     }
@@ -634,7 +634,7 @@ fn mounts(plan: &Plan, context: &PodContext<'_>, own: &Path, groups: &[PathBuf])
                 bind(&prepare_claim(context.dir, claim, plan.fs_group_id)?, at, *read_only)
             }
             VolumeSource::Files(files) => {
-                let folder = own.join(format!("volume-{number}"));
+                let folder = pod_dir.join(format!("volume-{number}"));
                 write_files(&folder, files, plan.fs_group_id)?;
                 bind(&folder, at, true);
             }

@@ -20,7 +20,7 @@ use serde_json::Value;
 pub(crate) const RELEASE: &str = "coffer";
 pub(crate) const NAMESPACE: &str = "coffer";
 /// The oldest Kubernetes version that the chart supports. Helm built by `go install` defaults to an older one.
-const KUBERNETES: &str = "1.31.0";
+const KUBERNETES_VERSION: &str = "1.31.0";
 /// Kinds that do not affect the simulated processes.
 const IGNORED_KINDS: [&str; 2] = ["NetworkPolicy", "PodDisruptionBudget"];
 
@@ -45,7 +45,7 @@ impl Rendered {
         let output = Command::new(helm)
             .args(["template", RELEASE])
             .arg(chart)
-            .args(["--namespace", NAMESPACE, "--kube-version", KUBERNETES])
+            .args(["--namespace", NAMESPACE, "--kube-version", KUBERNETES_VERSION])
             .args(values.iter().flat_map(|value| ["--set", *value]))
             .output()
             .context("cannot run helm")?;

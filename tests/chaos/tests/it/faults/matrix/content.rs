@@ -101,12 +101,12 @@ pub(crate) type PartialWrites = BTreeMap<u64, (u64, usize)>;
 
 /// The full file content after a write.
 pub(crate) fn content(value: u64, partial_writes: &PartialWrites) -> Vec<u8> {
-    let own = piece(value);
-    let Some((base, at)) = partial_writes.get(&value) else { return own };
+    let written = piece(value);
+    let Some((base, offset)) = partial_writes.get(&value) else { return written };
     let mut bytes = content(*base, partial_writes);
-    let end = at + own.len();
+    let end = offset + written.len();
     bytes.resize(bytes.len().max(end), 0);
-    bytes[*at..end].copy_from_slice(&own);
+    bytes[*offset..end].copy_from_slice(&written);
     bytes
 }
 

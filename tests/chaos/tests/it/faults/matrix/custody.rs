@@ -22,7 +22,7 @@ use super::ledger::{ClientRoute, FailureCause, Ledger, Recorder, Task};
 /// Maximum attempts of a put with one request ID.
 const PUTS_MAX: usize = 4;
 const STREAMED_BYTES: usize = 1 << 20;
-const IDLE: Duration = Duration::from_millis(20);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Offset and length of the range read.
 const RANGE: (usize, usize) = (70_000, 9000);
 
@@ -68,7 +68,7 @@ impl FilesApiClient {
                     }
                     self.recorder.ledger.ended(task);
                 }
-                _ => tokio::time::sleep(IDLE).await,
+                _ => tokio::time::sleep(IDLE_POLL_INTERVAL).await,
             }
         }
     }
@@ -225,8 +225,8 @@ impl FilesApiClient {
         let began = self.now();
         let (ended, bytes) = self.record_result(began, self.read(path).await)?;
         let value = value_of(&bytes).unwrap_or(0);
-        let seen = if bytes == piece(value) { Act::Read(Some(value)) } else { Act::WrongBytes };
-        self.recorder.note(&entry(path), began, Some(ended), seen);
+        let observed = if bytes == piece(value) { Act::Read(Some(value)) } else { Act::WrongBytes };
+        self.recorder.note(&entry(path), began, Some(ended), observed);
         Some(())
     }
 

@@ -32,7 +32,7 @@ pub(crate) enum Corruption {
 }
 
 /// XOR mask that changes every byte, and makes ASCII text invalid.
-const FLIP: u8 = 0xa5;
+const FLIP_MASK: u8 = 0xa5;
 const FLIPPED_MAX: u64 = 16;
 const ZEROED_MAX: u64 = 64 << 10;
 
@@ -51,7 +51,7 @@ impl Damage {
     pub(crate) fn make(
         folder: &Path,
         part: Part,
-        how: Corruption,
+        corruption: Corruption,
         rng: &mut SeededRng,
     ) -> Result<Option<Self>> {
         let mut files = Vec::new();
@@ -66,23 +66,23 @@ impl Damage {
         let file = File::options().read(true).write(true).open(&path)?;
         // Favour the second half, which is more likely to hold live data.
         let at = if rng.below(2) == 0 { rng.below(used) } else { used / 2 + rng.below(used / 2) };
-        let length = match how {
+        let length = match corruption {
             Corruption::Flip => (used - at).min(1 + rng.below(FLIPPED_MAX)),
             Corruption::Zero => (used - at).min(512 + rng.below(ZEROED_MAX)),
             Corruption::Truncate => file.metadata()?.len() - at,
         };
         let mut original = vec![0; usize::try_from(length)?];
         file.read_exact_at(&mut original, at)?;
-        match how {
+        match corruption {
             Corruption::Flip => {
-                let flipped: Vec<u8> = original.iter().map(|byte| byte ^ FLIP).collect();
+                let flipped: Vec<u8> = original.iter().map(|byte| byte ^ FLIP_MASK).collect();
                 file.write_all_at(&flipped, at)?;
             }
             Corruption::Zero => file.write_all_at(&vec![0; original.len()], at)?,
             Corruption::Truncate => file.set_len(at)?,
         }
-        println!("  {how:?} {} bytes of {} at {at}", original.len(), path.display());
-        Ok(Some(Self { file, path, at, original, is_truncated: how == Corruption::Truncate }))
+        println!("  {corruption:?} {} bytes of {} at {at}", original.len(), path.display());
+        Ok(Some(Self { file, path, at, original, is_truncated: corruption == Corruption::Truncate }))
     }
 
     /// Restores the original bytes, even if the file has been renamed.

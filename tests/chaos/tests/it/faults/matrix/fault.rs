@@ -16,7 +16,7 @@ use super::net::LinkState;
 use super::testbed::Testbed;
 
 /// Free space left on a filled storage volume: less than the 64 MiB reserve that a new segment requires.
-const LEFT_BYTES: u64 = 30 << 20;
+const FILLED_VOLUME_FREE_BYTES: u64 = 30 << 20;
 const HOUR_MS: i64 = 3_600_000;
 /// Address space that a process may still allocate under the memory fault.
 const MEMORY_HEADROOM_BYTES: u64 = 1 << 20;
@@ -121,8 +121,8 @@ impl Fault {
             Part::Certificate,
         ];
         for part in parts {
-            for how in [Corruption::Flip, Corruption::Truncate, Corruption::Zero] {
-                all.extend([Self::DamageStopped(part, how), Self::DamageRunning(part, how)]);
+            for corruption in [Corruption::Flip, Corruption::Truncate, Corruption::Zero] {
+                all.extend([Self::DamageStopped(part, corruption), Self::DamageRunning(part, corruption)]);
             }
         }
         all
@@ -183,8 +183,8 @@ impl Injection {
 
     /// Whether both faults may be injected together: at most one member's disk and one storage node's disk may be lost.
     pub(crate) fn can_pair_with(self, other: Self) -> bool {
-        let is_one_kind = self.role.is_member() == other.role.is_member();
-        !(self.fault.destroys() && other.fault.destroys() && is_one_kind)
+        let is_same_server_type = self.role.is_member() == other.role.is_member();
+        !(self.fault.destroys() && other.fault.destroys() && is_same_server_type)
     }
 }
 
@@ -244,8 +244,8 @@ impl ActiveFault {
                 panel(testbed, &name, Failure::Slow { delay_ms: 20 + rng.below(80) })?
             }
             Fault::ClockAhead | Fault::ClockBehind => {
-                let off = if injection.fault == Fault::ClockAhead { HOUR_MS } else { -HOUR_MS };
-                testbed.panel(&name)?.clock(off)?;
+                let skew_ms = if injection.fault == Fault::ClockAhead { HOUR_MS } else { -HOUR_MS };
+                testbed.panel(&name)?.clock(skew_ms)?;
                 Undo::Clock
             }
             Fault::Descriptors => {
@@ -257,13 +257,13 @@ impl ActiveFault {
                 let pid = testbed.cluster.pid(&name)?;
                 limit(pid, Resource::As, address_space(pid)? + MEMORY_HEADROOM_BYTES)?
             }
-            Fault::DamageRunning(part, how) => {
-                let damage = Damage::make(&testbed.folder(&name), part, how, rng)?;
+            Fault::DamageRunning(part, corruption) => {
+                let damage = Damage::make(&testbed.folder(&name), part, corruption, rng)?;
                 damage.map_or(Undo::Nothing, Undo::Bytes)
             }
-            Fault::DamageStopped(part, how) => {
+            Fault::DamageStopped(part, corruption) => {
                 testbed.cluster.kill_child(&name)?;
-                let damage = Damage::make(&testbed.folder(&name), part, how, rng)?;
+                let damage = Damage::make(&testbed.folder(&name), part, corruption, rng)?;
                 testbed.start(&name)?;
                 damage.map_or(Undo::Nothing, Undo::Bytes)
             }
@@ -363,12 +363,12 @@ fn fill(testbed: &Testbed, name: &str) -> Result<Undo> {
     let volume = testbed.volume(name);
     let space = statvfs(&volume)?;
     let free = space.f_bavail * space.f_frsize;
-    let left = if name.starts_with("storage") { LEFT_BYTES } else { 0 };
+    let left = if name.starts_with("storage") { FILLED_VOLUME_FREE_BYTES } else { 0 };
     let mut file = fs::File::create(volume.join("filler"))?;
     let zeros = vec![0_u8; 1 << 20];
     let mut rest = free.saturating_sub(left);
     // Allocate most of it, to avoid writing a gigabyte of zeros.
-    let allocated = rest.saturating_sub(LEFT_BYTES);
+    let allocated = rest.saturating_sub(FILLED_VOLUME_FREE_BYTES);
     if fallocate(&file, FallocateFlags::empty(), 0, allocated).is_ok() {
         file.seek(SeekFrom::End(0))?;
         rest -= allocated;

@@ -18,13 +18,13 @@ struct SkewedGateway {
 }
 
 impl SkewedGateway {
-    fn start(cluster: &Cluster, machine: &Machine, off_ms: i64) -> Self {
+    fn start(cluster: &Cluster, machine: &Machine, skew_ms: i64) -> Self {
         let free = || TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
         let (address, dir) = (free(), cluster.cluster_dir());
         let child = Command::new(coffer_binary().unwrap())
             .args(["gateway", "--config"])
             .arg(dir.join("gateway/config.toml"))
-            .envs(machine.clock(off_ms))
+            .envs(machine.clock(skew_ms))
             .env("COFFER_GATEWAY__LISTEN", &address)
             .env("COFFER_GATEWAY__HEALTH_LISTEN", free())
             .env("COFFER_GATEWAY__AUDIT_LOG", dir.join("late-audit.jsonl"))
@@ -52,11 +52,11 @@ fn client_fails_over_from_skewed_gateway() {
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     cluster.coffer("alice", &["mkdir", "/alice/folder"]).unwrap();
-    for (off_ms, direction) in [(HOUR_MS, "ahead of"), (-HOUR_MS, "behind")] {
-        let skewed = SkewedGateway::start(&cluster, &machine, off_ms);
-        let alone = ["--server", &skewed.address, "ls", "/alice"];
+    for (skew_ms, direction) in [(HOUR_MS, "ahead of"), (-HOUR_MS, "behind")] {
+        let skewed = SkewedGateway::start(&cluster, &machine, skew_ms);
+        let only_skewed = ["--server", &skewed.address, "ls", "/alice"];
         let result = wait_for("the second gateway to serve", || {
-            let output = cluster.run("alice", &alone)?;
+            let output = cluster.run("alice", &only_skewed)?;
             let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
             Ok(stderr.contains("clock").then_some((output.status.code(), stderr)))
         });

@@ -169,8 +169,8 @@ impl Ledger {
     }
 
     /// Records a partial write's base value and offset.
-    pub(crate) fn partial_write(&self, value: u64, base: u64, at: usize) {
-        locked(&self.partial_writes).insert(value, (base, at));
+    pub(crate) fn partial_write(&self, value: u64, base: u64, index: usize) {
+        locked(&self.partial_writes).insert(value, (base, index));
     }
 
     /// The full file content after the write of a value.
@@ -200,9 +200,9 @@ impl Ledger {
         let mut tasks = TASKS.to_vec();
         // Shuffle all but the long tasks, which stay in front.
         let short = tasks.iter().position(|(_, route)| route.is_none()).unwrap_or(0);
-        for at in (short + 1..tasks.len()).rev() {
-            let other = short + usize::try_from(rng.below((at - short + 1) as u64)).unwrap_or(0);
-            tasks.swap(at, other);
+        for index in (short + 1..tasks.len()).rev() {
+            let other = short + usize::try_from(rng.below((index - short + 1) as u64)).unwrap_or(0);
+            tasks.swap(index, other);
         }
         locked(&self.tasks).left = tasks;
     }
@@ -214,13 +214,13 @@ impl Ledger {
     }
 
     /// Takes the next task for a client with this route.
-    pub(crate) fn take(&self, own: ClientRoute) -> Option<Task> {
+    pub(crate) fn take(&self, client_route: ClientRoute) -> Option<Task> {
         let mut tasks = locked(&self.tasks);
         let fits = |route: Option<ClientRoute>| {
-            route.map_or(own != ClientRoute::Files, |route| route == own)
+            route.map_or(client_route != ClientRoute::Files, |route| route == client_route)
         };
-        let at = tasks.left.iter().position(|(_, route)| fits(*route))?;
-        let (task, _) = tasks.left.remove(at);
+        let index = tasks.left.iter().position(|(_, route)| fits(*route))?;
+        let (task, _) = tasks.left.remove(index);
         tasks.begun.push(task);
         Some(task)
     }
@@ -228,8 +228,8 @@ impl Ledger {
     /// Marks a task as finished, whether or not it succeeded.
     pub(crate) fn ended(&self, task: Task) {
         let mut tasks = locked(&self.tasks);
-        if let Some(at) = tasks.begun.iter().position(|it| *it == task) {
-            tasks.begun.remove(at);
+        if let Some(index) = tasks.begun.iter().position(|it| *it == task) {
+            tasks.begun.remove(index);
         }
     }
 }

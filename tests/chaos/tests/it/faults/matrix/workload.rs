@@ -22,7 +22,7 @@ use super::ledger::{ClientRoute, FailureCause, Ledger, Recorder, Task};
 
 pub(crate) const CLIENTS: usize = 5;
 /// The number of file names on which all clients contend.
-const SHARED: u64 = 6;
+const SHARED_NAMES: u64 = 6;
 /// Pause between random operations. Without it, the clients would use every core while the test waits for a fault to
 /// end.
 const PAUSE: std::time::Duration = std::time::Duration::from_millis(100);
@@ -87,7 +87,7 @@ impl Client {
     }
 
     async fn random_op(&mut self) -> Option<()> {
-        let name = shared(self.rng.below(SHARED));
+        let name = shared(self.rng.below(SHARED_NAMES));
         match self.rng.below(20) {
             0..5 => self.write(&name).await.map(drop),
             5..7 => self.create().await,
@@ -100,7 +100,7 @@ impl Client {
     }
 
     async fn run_task(&mut self, task: Task) -> Option<()> {
-        let name = shared(self.rng.below(SHARED));
+        let name = shared(self.rng.below(SHARED_NAMES));
         match task {
             Task::PutFile(size) => self.put_file(size).await,
             Task::PutPipe(size) => self.put_pipe(size).await,
@@ -255,16 +255,16 @@ impl Client {
             files.insert(name, value);
         }
         let began = self.now();
-        let (remote, silent) = (path(&tree), Arc::new(NoProgress));
+        let (remote, no_progress) = (path(&tree), Arc::new(NoProgress));
         let failure = if syncs {
             let created = self.session.mkdir(&remote, false).await;
             self.record_result(began, created)?;
             let options = SyncOptions { apply: true, ..SyncOptions::standard() };
-            let synced = self.session.sync_to_remote(&local, &remote, &options, silent).await;
+            let synced = self.session.sync_to_remote(&local, &remote, &options, no_progress).await;
             synced.map(|report| report.failures.into_iter().next())
         } else {
             let options = PutTreeOptions::standard();
-            let put = self.session.put_tree(&local, &remote, &options, silent).await;
+            let put = self.session.put_tree(&local, &remote, &options, no_progress).await;
             put.map(|report| report.failures.into_iter().next())
         };
         let done = failure.and_then(|failure| failure.map_or(Ok(()), |(_, error)| Err(error)));
@@ -276,19 +276,19 @@ impl Client {
         for (name, value) in &files {
             self.recorder.ledger.keep(&format!("{tree}/{name}"), *value);
         }
-        let (began, back) = (self.now(), self.local.path().join(format!("{tree}-back")));
+        let (began, download_dir) = (self.now(), self.local.path().join(format!("{tree}-back")));
         let options = GetOptions::standard();
-        let got = self.session.get_tree(&remote, &back, &options, Arc::new(NoProgress)).await;
+        let got = self.session.get_tree(&remote, &download_dir, &options, Arc::new(NoProgress)).await;
         let failure = got.and_then(|report| match report.failures.into_iter().next() {
             Some((_, error)) => Err(error),
             None => Ok(()),
         });
         let (ended, ()) = self.record_result(began, failure)?;
         for name in files.keys() {
-            let seen = self.check_downloaded(&back.join(name));
-            self.recorder.note(&format!("{tree}/{name}"), began, Some(ended), seen);
+            let observed = self.check_downloaded(&download_dir.join(name));
+            self.recorder.note(&format!("{tree}/{name}"), began, Some(ended), observed);
         }
-        for folder in [local, back] {
+        for folder in [local, download_dir] {
             std::fs::remove_dir_all(folder).expect("the local file can be removed");
         }
         Some(())
@@ -340,8 +340,8 @@ impl Client {
 
     async fn read_and_record(&self, entry: &str) -> Option<()> {
         let began = self.now();
-        let (ended, seen) = self.record_result(began, self.read(entry).await)?;
-        self.recorder.note(entry, began, Some(ended), seen);
+        let (ended, observed) = self.record_result(began, self.read(entry).await)?;
+        self.recorder.note(entry, began, Some(ended), observed);
         Some(())
     }
 
@@ -376,13 +376,13 @@ impl Client {
     async fn get(&self, entry: &str) -> Option<()> {
         let (began, local) = (self.now(), self.local.path().join("got"));
         let options = GetOptions { overwrite: true, ..GetOptions::standard() };
-        let seen = match self.session.get_file(&path(entry), &local, &options, &NoProgress).await {
+        let observed = match self.session.get_file(&path(entry), &local, &options, &NoProgress).await {
             Ok(_) => Ok(self.check_downloaded(&local)),
             Err(ClientError::NotFound { .. }) => Ok(Act::Read(None)),
             Err(error) => Err(error),
         };
-        let (ended, seen) = self.record_result(began, seen)?;
-        self.recorder.note(entry, began, Some(ended), seen);
+        let (ended, observed) = self.record_result(began, observed)?;
+        self.recorder.note(entry, began, Some(ended), observed);
         Some(())
     }
 
@@ -408,26 +408,26 @@ impl Client {
             Err(ClientError::NotFound { .. }) => Ok(Act::Read(None)),
             other => other,
         };
-        let (ended, seen) = self.record_result(began, read)?;
-        self.recorder.note(entry, began, Some(ended), seen);
+        let (ended, observed) = self.record_result(began, read)?;
+        self.recorder.note(entry, began, Some(ended), observed);
         Some(())
     }
 
     async fn stat(&self, entry: &str) -> Option<()> {
         let began = self.now();
-        let seen = match self.session.stat(&path(entry)).await {
+        let observed = match self.session.stat(&path(entry)).await {
             Ok(stat) => Ok(Some(stat.mtime_ns.cast_unsigned())),
             Err(ClientError::NotFound { .. }) => Ok(None),
             Err(error) => Err(error),
         };
-        let (ended, seen) = self.record_result(began, seen)?;
-        self.recorder.note(entry, began, Some(ended), Act::Read(seen));
+        let (ended, observed) = self.record_result(began, observed)?;
+        self.recorder.note(entry, began, Some(ended), Act::Read(observed));
         Some(())
     }
 
     async fn versions(&self, entry: &str) -> Option<()> {
         let began = self.now();
-        let seen = match self.session.versions(&path(entry)).await {
+        let observed = match self.session.versions(&path(entry)).await {
             Ok(versions) => {
                 let numbers: Vec<u64> = versions.iter().map(|it| it.version).collect();
                 if !numbers.iter().copied().eq((1..=numbers.len() as u64).rev()) {
@@ -442,8 +442,8 @@ impl Client {
             Err(ClientError::NotFound { .. }) => Ok(None),
             Err(error) => Err(error),
         };
-        let (ended, seen) = self.record_result(began, seen)?;
-        self.recorder.note(entry, began, Some(ended), Act::Read(seen));
+        let (ended, observed) = self.record_result(began, observed)?;
+        self.recorder.note(entry, began, Some(ended), Act::Read(observed));
         Some(())
     }
 
@@ -484,7 +484,7 @@ impl Client {
         ended: u64,
     ) {
         let kept = kept.into_iter().filter(|entry| !entry.contains(['/', ':']));
-        for entry in (0..SHARED).map(shared).chain(kept) {
+        for entry in (0..SHARED_NAMES).map(shared).chain(kept) {
             self.recorder.note(&entry, began, Some(ended), Act::Read(values.get(&entry).copied()));
         }
     }
@@ -507,12 +507,12 @@ impl Client {
 
     /// Writes a private file, and renames it over a shared name.
     async fn replace(&mut self, entry: &str) -> Option<()> {
-        let own = self.unique_name("own");
-        let value = self.write(&own).await?;
+        let private = self.unique_name("own");
+        let value = self.write(&private).await?;
         let began = self.now();
-        let renamed = self.session.rename(&path(&own), &path(entry)).await;
+        let renamed = self.session.rename(&path(&private), &path(entry)).await;
         let ended = self.record_result(began, renamed).map(|it| it.0);
-        self.recorder.note(&own, began, ended, Act::Remove { existed: ended.map(|_| true) });
+        self.recorder.note(&private, began, ended, Act::Remove { existed: ended.map(|_| true) });
         self.recorder.note(entry, began, ended, Act::Write(value));
         ended.map(drop)
     }
@@ -520,11 +520,11 @@ impl Client {
     /// Reads every shared file and every file that is no longer modified, and fails on any error.
     pub(crate) async fn read_all(&self) -> Result<(), ClientError> {
         let kept = self.recorder.ledger.kept();
-        let own = kept.into_iter().filter(|entry| !entry.contains(':'));
-        for entry in own.chain((0..SHARED).map(shared)) {
+        let private = kept.into_iter().filter(|entry| !entry.contains(':'));
+        for entry in private.chain((0..SHARED_NAMES).map(shared)) {
             let began = self.now();
-            let seen = self.read(&entry).await?;
-            self.recorder.note(&entry, began, Some(self.now()), seen);
+            let observed = self.read(&entry).await?;
+            self.recorder.note(&entry, began, Some(self.now()), observed);
         }
         let listed = self.list().await;
         let failed = self.recorder.ledger.failed().pop().map(|failed| failed.why);
