@@ -63,12 +63,12 @@ pub enum Broken {
 impl fmt::Display for Broken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::WrongBytes(at) => write!(f, "wrong bytes were given out: {at:?}"),
-            Self::OutOfThinAir(at) => write!(f, "nobody had written what was read: {at:?}"),
-            Self::Lost(at) => write!(f, "acknowledged and lost, as seen by {at:?}"),
-            Self::Stale(at) => write!(f, "older than what was there: {at:?}"),
-            Self::Resurrected(at) => write!(f, "removed and there again: {at:?}"),
-            Self::NoOrder(at) => write!(f, "no order explains {at:?}"),
+            Self::WrongBytes(event) => write!(f, "wrong bytes were given out: {event:?}"),
+            Self::OutOfThinAir(event) => write!(f, "nobody had written what was read: {event:?}"),
+            Self::Lost(event) => write!(f, "acknowledged and lost, as seen by {event:?}"),
+            Self::Stale(event) => write!(f, "older than what was there: {event:?}"),
+            Self::Resurrected(event) => write!(f, "removed and there again: {event:?}"),
+            Self::NoOrder(event) => write!(f, "no order explains {event:?}"),
             Self::Undecided { entry } => write!(f, "the history of {entry} is too long to decide"),
         }
     }
@@ -82,7 +82,7 @@ pub fn check(events: &[Event]) -> Vec<Broken> {
     }
     entries
         .into_values()
-        .filter_map(|events| check_values(&events).or_else(|| order(events)))
+        .filter_map(|events| check_values(&events).or_else(|| find_order_violation(events)))
         .collect()
 }
 
@@ -148,7 +148,7 @@ struct History<'a> {
 
 impl History<'_> {
     /// Whether the operation's outcome is unknown and no read observed it.
-    fn is_unseen(&self, number: usize) -> bool {
+    fn is_unobserved(&self, number: usize) -> bool {
         let event = self.events[number];
         let is_seen = matches!(event.act, Act::Write(value) if self.seen.contains(&value));
         event.ended.is_none() && !is_seen
@@ -167,7 +167,7 @@ impl History<'_> {
                 break;
             }
             first_end = first_end.min(event.ended.unwrap_or(u64::MAX));
-            if self.is_unseen(number) {
+            if self.is_unobserved(number) {
                 let changes = state.value.is_none() == matches!(event.act, Act::Write(_));
                 if has_unseen || !changes {
                     continue;
@@ -183,14 +183,14 @@ impl History<'_> {
 }
 
 /// Searches for a linearization.
-fn order(mut events: Vec<&Event>) -> Option<Broken> {
+fn find_order_violation(mut events: Vec<&Event>) -> Option<Broken> {
     // A read without a response constrains nothing.
     events.retain(|event| event.ended.is_some() || !matches!(event.act, Act::Read(_)));
     events.sort_by_key(|event| event.began);
-    let needed = events.iter().filter(|event| event.ended.is_some()).count();
-    let begin = SearchState { done: vec![0; events.len() / 64 + 1], value: None };
-    let (mut open, mut known) = (vec![begin.clone()], HashSet::from([begin.clone()]));
-    let (mut furthest, mut furthest_count) = (begin, 0);
+    let completed_count = events.iter().filter(|event| event.ended.is_some()).count();
+    let initial = SearchState { done: vec![0; events.len() / 64 + 1], value: None };
+    let (mut stack, mut visited) = (vec![initial.clone()], HashSet::from([initial.clone()]));
+    let (mut furthest, mut furthest_count) = (initial, 0);
     let value_seen = |event: &&Event| match event.act {
         Act::Read(seen) => seen,
         _ => None,
@@ -198,15 +198,15 @@ fn order(mut events: Vec<&Event>) -> Option<Broken> {
     let seen = events.iter().filter_map(value_seen).collect();
     let history = History { events, seen };
     let events = &history.events;
-    while let Some(state) = open.pop() {
+    while let Some(state) = stack.pop() {
         let is_ended = |number: &usize| state.is_done(*number) && events[*number].ended.is_some();
-        if (0..events.len()).filter(is_ended).count() == needed {
+        if (0..events.len()).filter(is_ended).count() == completed_count {
             return None;
         }
         if state.count() > furthest_count {
             (furthest, furthest_count) = (state.clone(), state.count());
         }
-        if known.len() > STATES_MAX {
+        if visited.len() > STATES_MAX {
             return Some(Broken::Undecided { entry: events[0].entry.clone() });
         }
         let candidates = history.next(&state);
@@ -222,17 +222,17 @@ fn order(mut events: Vec<&Event>) -> Option<Broken> {
         for number in tried.into_iter().rev() {
             if let Some(current) = leads_to(&number) {
                 let after = state.after(number, current);
-                if known.insert(after.clone()) {
-                    open.push(after);
+                if visited.insert(after.clone()) {
+                    stack.push(after);
                 }
             }
         }
     }
-    Some(explain(&furthest, &history))
+    Some(classify_violation(&furthest, &history))
 }
 
 /// Classifies the violation from the operation that must come next but does not fit.
-fn explain(state: &SearchState, history: &History<'_>) -> Broken {
+fn classify_violation(state: &SearchState, history: &History<'_>) -> Broken {
     let (candidates, events) = (history.next(state), &history.events);
     let does_not_fit = |number: &&usize| step(state.value, events[**number].act).is_none();
     let number = candidates.iter().find(does_not_fit).or(candidates.first()).copied().unwrap_or(0);
@@ -310,30 +310,30 @@ mod tests {
         let gone = event(2, 7, 8, Act::Read(None));
         assert_eq!(check(&[written.clone(), removed, old.clone(), gone]), []);
         // Once observed, the write has taken effect.
-        let back = event(2, 9, 10, Act::Read(Some(10)));
-        let found = check(&[written, unknown, old, new, back.clone()]);
-        assert_eq!(found, [Broken::Stale(back)]);
+        let stale_read = event(2, 9, 10, Act::Read(Some(10)));
+        let found = check(&[written, unknown, old, new, stale_read.clone()]);
+        assert_eq!(found, [Broken::Stale(stale_read)]);
     }
 
     #[test]
     fn lost_write_is_detected() {
         let written = event(0, 0, 1, Act::Write(10));
-        let over = event(1, 2, 3, Act::Write(11));
+        let overwrite = event(1, 2, 3, Act::Write(11));
         let gone = event(2, 9, 10, Act::Read(None));
         assert_eq!(check(&[written.clone(), gone.clone()]), [Broken::Lost(gone)]);
         let absent = event(2, 9, 10, WAS_ABSENT);
         assert_eq!(check(&[written.clone(), absent.clone()]), [Broken::Lost(absent)]);
         let before = event(2, 9, 10, Act::Read(Some(10)));
-        assert_eq!(check(&[written, over, before.clone()]), [Broken::Lost(before)]);
+        assert_eq!(check(&[written, overwrite, before.clone()]), [Broken::Lost(before)]);
     }
 
     #[test]
     fn stale_read_is_detected() {
         let written = event(0, 0, 1, Act::Write(10));
-        let over = event(1, 2, 3, Act::Write(11));
+        let overwrite = event(1, 2, 3, Act::Write(11));
         let stale = event(2, 5, 6, Act::Read(Some(10)));
         let later = event(1, 8, 9, Act::Write(12));
-        let found = check(&[written.clone(), over, stale.clone(), later.clone()]);
+        let found = check(&[written.clone(), overwrite, stale.clone(), later.clone()]);
         assert_eq!(found, [Broken::Stale(stale)]);
         // One client's reads go back during a write. Each read alone would be valid.
         let long = event(1, 2, 20, Act::Write(11));
@@ -348,11 +348,11 @@ mod tests {
         let written = event(0, 0, 1, Act::Write(10));
         let removed = event(1, 2, 3, REMOVED);
         let gone = event(2, 4, 5, Act::Read(None));
-        let back = event(2, 6, 7, Act::Read(Some(10)));
-        let found = check(&[written.clone(), removed.clone(), back.clone()]);
-        assert_eq!(found, [Broken::Resurrected(back.clone())]);
-        let found = check(&[written.clone(), removed.clone(), gone, back.clone()]);
-        assert_eq!(found, [Broken::Resurrected(back)]);
+        let stale_read = event(2, 6, 7, Act::Read(Some(10)));
+        let found = check(&[written.clone(), removed.clone(), stale_read.clone()]);
+        assert_eq!(found, [Broken::Resurrected(stale_read.clone())]);
+        let found = check(&[written.clone(), removed.clone(), gone, stale_read.clone()]);
+        assert_eq!(found, [Broken::Resurrected(stale_read)]);
         // A value can be removed only once.
         let twice = event(2, 6, 7, REMOVED);
         let found = check(&[written, removed, twice.clone()]);

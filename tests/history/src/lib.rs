@@ -82,10 +82,10 @@ impl fmt::Display for Violation {
             Self::TwoValues { register, version } => {
                 write!(f, "version {version} of register {register} was seen with two values")
             }
-            Self::OutOfThinAir(by) => write!(f, "nobody had written what was read: {by:?}"),
-            Self::StaleWrite(by) => write!(f, "written behind a later version: {by:?}"),
-            Self::StaleRead(by) => write!(f, "an older version than was there: {by:?}"),
-            Self::Lost(by) => write!(f, "acknowledged and lost: {by:?}"),
+            Self::OutOfThinAir(operation) => write!(f, "nobody had written what was read: {operation:?}"),
+            Self::StaleWrite(operation) => write!(f, "written behind a later version: {operation:?}"),
+            Self::StaleRead(operation) => write!(f, "an older version than was there: {operation:?}"),
+            Self::Lost(operation) => write!(f, "acknowledged and lost: {operation:?}"),
         }
     }
 }
@@ -101,8 +101,8 @@ pub fn check(
     }
     let mut violations = Vec::new();
     for (register, operations) in registers {
-        let nothing = BTreeMap::new();
-        let last = last.get(&register).unwrap_or(&nothing);
+        let no_versions = BTreeMap::new();
+        let last = last.get(&register).unwrap_or(&no_versions);
         check_values(register, &operations, last, &mut violations);
         check_order(&operations, &mut violations);
     }
@@ -227,36 +227,36 @@ mod tests {
 
     #[test]
     fn each_violation_is_detected() {
-        let two = last(&[(1, 100), (2, 101)]);
+        let two_versions = last(&[(1, 100), (2, 101)]);
         let first = write(0, 0, 10, 100, 1);
         let second = write(1, 20, 30, 101, 2);
 
         // A read that began after version 2 was acknowledged or read returns version 1.
         let stale = read(2, 40, 50, 100, 1);
-        let found = check(&[first.clone(), second.clone(), stale.clone()], &two);
+        let found = check(&[first.clone(), second.clone(), stale.clone()], &two_versions);
         assert_eq!(found, [Violation::StaleRead(stale.clone())]);
         let overlapping = write(1, 20, 90, 101, 2);
         let seen = read(3, 25, 35, 101, 2);
-        let found = check(&[first.clone(), overlapping, seen, stale.clone()], &two);
+        let found = check(&[first.clone(), overlapping, seen, stale.clone()], &two_versions);
         assert_eq!(found, [Violation::StaleRead(stale)]);
 
         // A write that began after version 2 is acknowledged as version 1.
         let late = write(0, 40, 50, 100, 1);
-        let found = check(&[write(1, 20, 30, 101, 2), late.clone()], &two);
+        let found = check(&[write(1, 20, 30, 101, 2), late.clone()], &two_versions);
         assert_eq!(found, [Violation::StaleWrite(late)]);
 
         // Two writes share a version; an acknowledged write is lost; a value is never written, or read before its
         // write.
-        let twin = write(2, 15, 35, 102, 2);
-        let found = check(&[first.clone(), second.clone(), twin], &two);
+        let same_version_write = write(2, 15, 35, 102, 2);
+        let found = check(&[first.clone(), second.clone(), same_version_write], &two_versions);
         assert!(found.contains(&Violation::TwoValues { register: 0, version: 2 }), "{found:?}");
         let found = check(&[first.clone(), second.clone()], &last(&[(1, 100)]));
         assert_eq!(found, [Violation::Lost(second.clone())]);
         let invented = read(2, 40, 50, 999, 3);
-        let found = check(&[first.clone(), second.clone(), invented.clone()], &two);
+        let found = check(&[first.clone(), second.clone(), invented.clone()], &two_versions);
         assert_eq!(found, [Violation::OutOfThinAir(invented)]);
         let early = read(2, 12, 15, 101, 2);
-        let found = check(&[first, early.clone(), second], &two);
+        let found = check(&[first, early.clone(), second], &two_versions);
         assert!(found.contains(&Violation::OutOfThinAir(early)), "{found:?}");
     }
 }
