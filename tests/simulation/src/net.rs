@@ -28,9 +28,9 @@ use tower::{Service, ServiceExt as _, service_fn};
 
 const PIPE_BYTES: usize = 256 << 10;
 /// How often a blocked message checks whether its link has reopened.
-const BLOCKED_POLL: Duration = Duration::from_millis(20);
+const BLOCKED_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The path suffix of the only streaming RPC. Faults apply to its whole stream, not to single messages.
-const STREAM: &str = "/StreamSnapshot";
+const STREAMING_METHOD: &str = "/StreamSnapshot";
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Host {
@@ -56,12 +56,12 @@ pub struct FaultRates {
 }
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
-type Calls = tower::util::BoxCloneSyncService<Request<Body>, Response<Body>, Error>;
+type BoxedService = tower::util::BoxCloneSyncService<Request<Body>, Response<Body>, Error>;
 
 /// A host's gRPC service, and a token that is cancelled when the host dies.
 #[derive(Clone)]
-struct Served {
-    calls: Calls,
+struct RegisteredServer {
+    service: BoxedService,
     alive: CancellationToken,
 }
 
@@ -74,7 +74,7 @@ struct State {
     /// Each directed link has its own RNG, derived from this seed and its two hosts.
     seed: u64,
     links: BTreeMap<(Host, Host), SeededRng>,
-    served: BTreeMap<Host, Served>,
+    registered: BTreeMap<Host, RegisteredServer>,
     blocked: BTreeSet<(Host, Host)>,
     rates: FaultRates,
     connections: Vec<(Host, Host, CancellationToken)>,
@@ -89,9 +89,9 @@ struct Trace {
 }
 
 impl Trace {
-    fn note(&mut self, what: impl fmt::Debug) {
+    fn note(&mut self, event: impl fmt::Debug) {
         let ms = self.began.elapsed().as_millis();
-        for byte in format!("{ms} {what:?}").bytes() {
+        for byte in format!("{ms} {event:?}").bytes() {
             self.hash = (self.hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         }
     }
@@ -135,7 +135,7 @@ impl Net {
         let state = State {
             seed: rng.next_number(),
             links: BTreeMap::new(),
-            served: BTreeMap::new(),
+            registered: BTreeMap::new(),
             blocked: BTreeSet::new(),
             rates: FaultRates::default(),
             connections: Vec::new(),
@@ -150,7 +150,7 @@ impl Net {
     }
 
     /// Serves a gRPC service at `host` until `alive` is cancelled.
-    pub fn serve<S>(&self, host: Host, calls: S, alive: CancellationToken)
+    pub fn serve<S>(&self, host: Host, service: S, alive: CancellationToken)
     where
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>
             + Clone
@@ -159,13 +159,13 @@ impl Net {
             + 'static,
         S::Future: Send,
     {
-        let calls = Calls::new(calls.map_err(|never| match never {}));
-        self.state().served.insert(host, Served { calls, alive });
+        let service = BoxedService::new(service.map_err(|never| match never {}));
+        self.state().registered.insert(host, RegisteredServer { service, alive });
     }
 
     /// Stops serving at `host`.
     pub fn forget(&self, host: Host) {
-        self.state().served.remove(&host);
+        self.state().registered.remove(&host);
     }
 
     pub fn set_fault_rates(&self, rates: FaultRates) {
@@ -174,10 +174,10 @@ impl Net {
 
     /// Blocks these directed links. If `reset_connections` is set, existing connections in both directions are reset;
     /// otherwise they stall.
-    pub fn block(&self, links: &[(Host, Host)], cut: bool) {
+    pub fn block(&self, links: &[(Host, Host)], reset_connections: bool) {
         let mut state = self.state();
         state.blocked.extend(links);
-        if cut {
+        if reset_connections {
             for (from, to, connection) in &state.connections {
                 if links.contains(&(*from, *to)) || links.contains(&(*to, *from)) {
                     connection.cancel();
@@ -223,36 +223,36 @@ impl Net {
             Host::Client(n) => 100 + n as u64,
             Host::Node(n) => 200 + n as u64,
         };
-        let number = 1 + place(from) * 1000 + place(to);
-        let link = links.entry((from, to)).or_insert_with(|| SeededRng::of(*seed ^ number).split());
+        let link_id = 1 + place(from) * 1000 + place(to);
+        let link = links.entry((from, to)).or_insert_with(|| SeededRng::of(*seed ^ link_id).split());
         draw(link, rates)
     }
 
     /// Delays a message and decides its outcome.
-    async fn carry(&self, from: Host, to: Host, what: &str) -> Delivery {
-        let (delivery, later_ms, is_slow, is_held) = self.draw(from, to, |rng, rates| {
+    async fn transmit(&self, from: Host, to: Host, method: &str) -> Delivery {
+        let (delivery, delay_ms, is_slow, is_held) = self.draw(from, to, |rng, rates| {
             let delivery = match rng.below(1000) {
                 roll if roll < rates.lost => Delivery::Lost,
                 roll if roll < rates.lost + rates.reset => Delivery::Resets,
                 _ => Delivery::Arrives,
             };
             let is_slow = rng.below(1000) < rates.slow;
-            let (near, far) = (rng.below(4), rng.below(rates.slow_ms.max(1)));
-            let later_ms = if is_slow { near + far } else { near };
-            (delivery, later_ms, is_slow, rng.below(2) == 0)
+            let (base_delay_ms, extra_delay_ms) = (rng.below(4), rng.below(rates.slow_ms.max(1)));
+            let delay_ms = if is_slow { base_delay_ms + extra_delay_ms } else { base_delay_ms };
+            (delivery, delay_ms, is_slow, rng.below(2) == 0)
         });
-        pause(later_ms).await;
+        pause(delay_ms).await;
         // On a blocked link, a message is either lost or held until the link reopens.
         let delivery = if self.is_blocked(from, to) && !is_held {
             Delivery::Lost
         } else {
             while self.is_blocked(from, to) {
-                sleep(BLOCKED_POLL).await;
+                sleep(BLOCKED_POLL_INTERVAL).await;
             }
             delivery
         };
         let mut state = self.state();
-        state.trace.note((from, to, what, delivery));
+        state.trace.note((from, to, method, delivery));
         let stats = &mut state.stats;
         stats.messages += 1;
         stats.slow += u64::from(is_slow);
@@ -290,36 +290,36 @@ impl Link {
     /// A lazily connected channel over this link.
     pub fn channel(self, endpoint: Endpoint) -> Channel {
         let connector = service_fn(move |_: http::Uri| {
-            let line = self.clone();
-            async move { line.connect().await.map(TokioIo::new) }
+            let link = self.clone();
+            async move { link.connect().await.map(TokioIo::new) }
         });
         endpoint.connect_with_connector_lazy(connector).into()
     }
 
-    async fn connect(self) -> io::Result<Wire> {
+    async fn connect(self) -> io::Result<PipeEnd> {
         let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
         // Connecting has the same latency and blocking as a message. The caller applies its own timeout.
         pause(self.net.draw(self.from, self.to, |rng, _| rng.below(4))).await;
         while self.net.is_blocked(self.from, self.to) || self.net.is_blocked(self.to, self.from) {
-            sleep(BLOCKED_POLL).await;
+            sleep(BLOCKED_POLL_INTERVAL).await;
         }
         if self.from_alive.is_cancelled() {
             return Err(refused());
         }
-        let served = self.net.state().served.get(&self.to).cloned().ok_or_else(refused)?;
-        let cut = CancellationToken::new();
+        let registered = self.net.state().registered.get(&self.to).cloned().ok_or_else(refused)?;
+        let reset_token = CancellationToken::new();
         {
             let mut state = self.net.state();
             state.connections.retain(|(.., connection)| !connection.is_cancelled());
-            state.connections.push((self.from, self.to, cut.clone()));
+            state.connections.push((self.from, self.to, reset_token.clone()));
         }
-        let (near, far) = duplex(PIPE_BYTES);
-        let ends = [self.from_alive.clone(), served.alive.clone(), cut.clone()];
-        let (near, far) = (Wire::new(near, &ends), Wire::new(far, &ends));
-        let calls = FaultyService { line: self, served, cut };
-        let incoming = tokio_stream::once(Ok::<_, Infallible>(far));
-        tokio::spawn(Server::builder().serve_with_incoming(calls, incoming));
-        Ok(near)
+        let (client_end, server_end) = duplex(PIPE_BYTES);
+        let close_tokens = [self.from_alive.clone(), registered.alive.clone(), reset_token.clone()];
+        let (client_end, server_end) = (PipeEnd::new(client_end, &close_tokens), PipeEnd::new(server_end, &close_tokens));
+        let service = FaultyService { link: self, registered, reset_token };
+        let incoming = tokio_stream::once(Ok::<_, Infallible>(server_end));
+        tokio::spawn(Server::builder().serve_with_incoming(service, incoming));
+        Ok(client_end)
     }
 }
 
@@ -332,9 +332,9 @@ impl fmt::Debug for Link {
 /// The server side of one connection, which injects faults into its calls.
 #[derive(Clone)]
 struct FaultyService {
-    line: Link,
-    served: Served,
-    cut: CancellationToken,
+    link: Link,
+    registered: RegisteredServer,
+    reset_token: CancellationToken,
 }
 
 impl Service<Request<Body>> for FaultyService {
@@ -347,12 +347,12 @@ impl Service<Request<Body>> for FaultyService {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let (answer, response) = oneshot::channel();
+        let (reply_tx, response) = oneshot::channel();
         // A message in flight is delivered even if its sender has given up or died.
-        tokio::spawn(self.clone().take(request, answer));
+        tokio::spawn(self.clone().take(request, reply_tx));
         Box::pin(async move {
             match response.await {
-                Ok(answer) => answer,
+                Ok(reply_tx) => reply_tx,
                 // The message was dropped silently.
                 Err(_) => std::future::pending().await,
             }
@@ -364,61 +364,61 @@ impl FaultyService {
     async fn take(
         self,
         request: Request<Body>,
-        answer: oneshot::Sender<Result<Response<Body>, Error>>,
+        reply_tx: oneshot::Sender<Result<Response<Body>, Error>>,
     ) {
-        let Link { net, from, to, .. } = &self.line;
+        let Link { net, from, to, .. } = &self.link;
         let (mut parts, body) = request.into_parts();
         parts.extensions.insert(net.peers[from].clone());
         let path = parts.uri.path().to_owned();
-        let body = if parts.uri.path().ends_with(STREAM) {
+        let body = if parts.uri.path().ends_with(STREAMING_METHOD) {
             net.state().stats.snapshots += 1;
             body
         } else {
             let Ok(bytes) = collect_body(body).await else { return };
-            if let Some(later) = net.duplicate_delay(*from, *to) {
+            if let Some(delay_ms) = net.duplicate_delay(*from, *to) {
                 let duplicate =
-                    Request::from_parts(parts.clone(), Body::new(Once(Some(bytes.clone()))));
-                let (line, served) = (self.line.clone(), self.served.clone());
+                    Request::from_parts(parts.clone(), Body::new(SingleFrameBody(Some(bytes.clone()))));
+                let (link, registered) = (self.link.clone(), self.registered.clone());
                 let duplicate_path = path.clone();
                 tokio::spawn(async move {
-                    pause(later).await;
+                    pause(delay_ms).await;
                     if matches!(
-                        line.net.carry(line.from, line.to, &duplicate_path).await,
+                        link.net.transmit(link.from, link.to, &duplicate_path).await,
                         Delivery::Arrives
                     ) {
-                        let _ = handle(served, duplicate).await;
+                        let _ = handle(registered, duplicate).await;
                     }
                 });
             }
-            Body::new(Once(Some(bytes)))
+            Body::new(SingleFrameBody(Some(bytes)))
         };
-        match net.carry(*from, *to, &path).await {
+        match net.transmit(*from, *to, &path).await {
             Delivery::Arrives => {}
             Delivery::Lost => return,
-            Delivery::Resets => return self.cut.cancel(),
+            Delivery::Resets => return self.reset_token.cancel(),
         }
-        let Some(response) = handle(self.served.clone(), Request::from_parts(parts, body)).await
+        let Some(response) = handle(self.registered.clone(), Request::from_parts(parts, body)).await
         else {
             return;
         };
-        match net.carry(*to, *from, &path).await {
+        match net.transmit(*to, *from, &path).await {
             Delivery::Arrives => {
                 // The caller may have given up.
-                let _ = answer.send(response);
+                let _ = reply_tx.send(response);
             }
             Delivery::Lost => {}
-            Delivery::Resets => self.cut.cancel(),
+            Delivery::Resets => self.reset_token.cancel(),
         }
     }
 }
 
 /// Handles a call; `None` if the host dies meanwhile.
-async fn handle(served: Served, request: Request<Body>) -> Option<Result<Response<Body>, Error>> {
-    let Served { calls, alive } = served;
+async fn handle(registered: RegisteredServer, request: Request<Body>) -> Option<Result<Response<Body>, Error>> {
+    let RegisteredServer { service, alive } = registered;
     tokio::select! {
         biased;
         () = alive.cancelled() => None,
-        answer = calls.oneshot(request) => Some(answer),
+        answer = service.oneshot(request) => Some(answer),
     }
 }
 
@@ -434,9 +434,9 @@ async fn collect_body(mut body: Body) -> Result<Bytes, tonic::Status> {
 }
 
 /// A body with one buffered frame.
-struct Once(Option<Bytes>);
+struct SingleFrameBody(Option<Bytes>);
 
-impl http_body::Body for Once {
+impl http_body::Body for SingleFrameBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -449,31 +449,31 @@ impl http_body::Body for Once {
 }
 
 /// One end of an in-memory connection. It breaks when either host dies or the connection is reset.
-struct Wire {
+struct PipeEnd {
     pipe: DuplexStream,
-    ends: Vec<CancellationToken>,
-    ended: Vec<Pin<Box<WaitForCancellationFutureOwned>>>,
+    close_tokens: Vec<CancellationToken>,
+    close_futures: Vec<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
 
-impl Wire {
-    fn new(pipe: DuplexStream, ends: &[CancellationToken]) -> Self {
-        let ended = ends.iter().map(|end| Box::pin(end.clone().cancelled_owned())).collect();
-        Self { pipe, ends: ends.to_vec(), ended }
+impl PipeEnd {
+    fn new(pipe: DuplexStream, close_tokens: &[CancellationToken]) -> Self {
+        let close_futures = close_tokens.iter().map(|end| Box::pin(end.clone().cancelled_owned())).collect();
+        Self { pipe, close_tokens: close_tokens.to_vec(), close_futures }
     }
 
     fn broken(&self) -> Option<io::Error> {
-        let is_broken = self.ends.iter().any(CancellationToken::is_cancelled);
+        let is_broken = self.close_tokens.iter().any(CancellationToken::is_cancelled);
         is_broken.then(|| io::ErrorKind::ConnectionReset.into())
     }
 }
 
-impl AsyncRead for Wire {
+impl AsyncRead for PipeEnd {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        for end in &mut self.ended {
+        for end in &mut self.close_futures {
             if end.as_mut().poll(cx).is_ready() {
                 return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
             }
@@ -482,7 +482,7 @@ impl AsyncRead for Wire {
     }
 }
 
-impl AsyncWrite for Wire {
+impl AsyncWrite for PipeEnd {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -503,7 +503,7 @@ impl AsyncWrite for Wire {
     }
 }
 
-impl Connected for Wire {
+impl Connected for PipeEnd {
     type ConnectInfo = ();
 
     fn connect_info(&self) {}

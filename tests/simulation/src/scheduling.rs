@@ -16,7 +16,7 @@ pub fn seeded_runtime(seed: u64) -> Builder {
 mod tests {
     use super::*;
 
-    fn branches(seed: u64) -> Vec<bool> {
+    fn selected_branches(seed: u64) -> Vec<bool> {
         seeded_runtime(seed).build().unwrap().block_on(async {
             let mut taken = Vec::new();
             for _ in 0..64 {
@@ -29,7 +29,7 @@ mod tests {
     #[test]
     #[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
     fn seed_determines_select_branch() {
-        assert_eq!(branches(1), branches(1));
-        assert_ne!(branches(1), branches(2));
+        assert_eq!(selected_branches(1), selected_branches(1));
+        assert_ne!(selected_branches(1), selected_branches(2));
     }
 }
