@@ -61,8 +61,8 @@ fn section(title: &str, text: &str) -> String {
     let mut rows = BTreeMap::new();
     let tables = code.split("table(\"").skip(1).map(|rest| rest.split('"').next().unwrap());
     for table in tables.chain(["reader"]) {
-        for (at, receiver) in code.match_indices(&format!("{table}.")) {
-            let (method, rest) = split_name(&code[at + receiver.len()..]);
+        for (offset, receiver) in code.match_indices(&format!("{table}.")) {
+            let (method, rest) = split_name(&code[offset + receiver.len()..]);
             if !rest.starts_with('(')
                 || ["table", "optional_table", "has", "fault"].contains(&method)
             {
@@ -75,10 +75,10 @@ fn section(title: &str, text: &str) -> String {
             let default =
                 if is_optional && default == "required" { "required in table" } else { &default };
             let key = if table == "reader" { key.to_owned() } else { format!("{table}.{key}") };
-            let about = descriptions.remove(key.as_str());
-            let about =
-                about.unwrap_or_else(|| panic!("{title}: add a doc comment \"`{key}`: …\""));
-            rows.insert(key.clone(), format!("| `{key}` | {kind} | {default} | {about} |\n"));
+            let description = descriptions.remove(key.as_str());
+            let description =
+                description.unwrap_or_else(|| panic!("{title}: add a doc comment \"`{key}`: …\""));
+            rows.insert(key.clone(), format!("| `{key}` | {kind} | {default} | {description} |\n"));
         }
     }
     assert!(descriptions.is_empty(), "{title}: described but not read: {descriptions:?}");
@@ -89,11 +89,11 @@ fn section(title: &str, text: &str) -> String {
 }
 
 /// The type and the default of a key, from the method that reads it and that call's last argument.
-fn describe(method: &str, key: &str, last: &str, code: &str) -> (&'static str, String) {
+fn describe(method: &str, key: &str, last_argument: &str, code: &str) -> (&'static str, String) {
     let is_passed_to = |method: &str| code.contains(&format!(".{method}(\"{key}\""));
     let (kind, default) = match method {
         "socket_addr" => ("IP:port", "required"),
-        "optional_parsed" if last.contains("an IP address") => ("IP:port", "none"),
+        "optional_parsed" if last_argument.contains("an IP address") => ("IP:port", "none"),
         "host_port" => ("host:port", "required"),
         "optional_host_port" => ("host:port", "none"),
         "path" => ("path", "required"),
@@ -103,10 +103,10 @@ fn describe(method: &str, key: &str, last: &str, code: &str) -> (&'static str, S
             ("list", if is_passed_to("fault") { "required" } else { "empty" })
         }
         "duration_ms" if is_passed_to("has") => ("duration", "none"),
-        "duration_ms" => return ("duration", with_unit(evaluate(last, code), DURATIONS)),
-        "bytes_size" => return ("size", with_unit(evaluate(last, code), SIZES)),
-        "u64_in" => return ("integer", format!("`{}`", evaluate(last, code))),
-        "bool_or" => return ("boolean", format!("`{}`", last.parse::<bool>().unwrap())),
+        "duration_ms" => return ("duration", with_unit(evaluate(last_argument, code), DURATIONS)),
+        "bytes_size" => return ("size", with_unit(evaluate(last_argument, code), SIZES)),
+        "u64_in" => return ("integer", format!("`{}`", evaluate(last_argument, code))),
+        "bool_or" => return ("boolean", format!("`{}`", last_argument.parse::<bool>().unwrap())),
         _ => panic!("cannot describe `{key}`, which is read by `{method}`"),
     };
     (kind, default.to_owned())
@@ -118,9 +118,9 @@ fn evaluate(expression: &str, code: &str) -> u64 {
     if let Some((left, right)) = expression.rsplit_once(" << ") {
         return value(left) << value(right);
     }
-    if let Some(at) = expression.rfind(['*', '/']) {
-        let (left, right) = (value(&expression[..at]), value(&expression[at + 1..]));
-        return if expression[at..].starts_with('*') { left * right } else { left / right };
+    if let Some(offset) = expression.rfind(['*', '/']) {
+        let (left, right) = (value(&expression[..offset]), value(&expression[offset + 1..]));
+        return if expression[offset..].starts_with('*') { left * right } else { left / right };
     }
     let name = expression.trim().trim_end_matches(')').rsplit(['.', '(']).next().unwrap();
     if let Ok(number) = name.replace('_', "").parse::<u64>() {

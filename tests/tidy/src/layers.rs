@@ -36,8 +36,8 @@ fn identifier(text: &str) -> &str {
 fn imports(code: &str, depth: usize) -> Vec<&str> {
     let mut names = Vec::new();
     for root in ["crate::".to_owned(), "super::".repeat(depth)] {
-        for (at, _) in code.match_indices(&root) {
-            let rest = &code[at + root.len()..];
+        for (offset, _) in code.match_indices(&root) {
+            let rest = &code[offset + root.len()..];
             match rest.strip_prefix('{') {
                 Some(list) => names.extend(
                     list.split(';').next().unwrap().split(',').map(|it| identifier(it.trim())),
@@ -59,8 +59,8 @@ fn impl_blocks<'a>(code: &'a str, name: &str) -> Vec<&'a str> {
 
 fn calls(code: &str, receiver: &str) -> Vec<String> {
     let code = code.lines().map(str::trim).collect::<Vec<_>>().join(" ").replace(" .", ".");
-    let rests = code.split(&format!("{receiver}.")).skip(1).map(str::to_owned).collect::<Vec<_>>();
-    rests
+    let text_after_receiver = code.split(&format!("{receiver}.")).skip(1).map(str::to_owned).collect::<Vec<_>>();
+    text_after_receiver
         .iter()
         .filter(|rest| rest[identifier(rest).len()..].starts_with('('))
         .map(|rest| identifier(rest).to_owned())
@@ -91,15 +91,15 @@ fn no_layer_uses_higher_layer() {
                 .map(|name| (name.to_owned(), rank(name)))
                 .collect();
             if let Some((name, variable)) = shared {
-                let own =
+                let self_calls =
                     impl_blocks(code, name).into_iter().flat_map(|block| calls(block, "self"));
                 used.extend(
-                    own.chain(calls(code, variable))
+                    self_calls.chain(calls(code, variable))
                         .map(|call| (format!("{call}()"), methods.get(&*call).copied())),
                 );
             }
-            let later = used.into_iter().filter(|(_, rank)| *rank > Some(rank_of(path)));
-            violations.extend(later.map(|(name, _)| format!("{} uses {name}", path.display())));
+            let higher_layer_uses = used.into_iter().filter(|(_, rank)| *rank > Some(rank_of(path)));
+            violations.extend(higher_layer_uses.map(|(name, _)| format!("{} uses {name}", path.display())));
         }
     }
     assert!(violations.is_empty(), "{}", violations.join("\n"));
