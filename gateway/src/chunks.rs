@@ -60,8 +60,9 @@ impl Chunks {
     pub(crate) fn show_in(&self, metrics: &Metrics) {
         let in_flight = Arc::clone(&self.in_flight);
         let total_permits = in_flight.available_permits();
-        metrics
-            .limit("chunk_bytes", move || (total_permits.saturating_sub(in_flight.available_permits()), total_permits));
+        metrics.limit("chunk_bytes", move || {
+            (total_permits.saturating_sub(in_flight.available_permits()), total_permits)
+        });
     }
 
     /// Converts a failure to a status. If the nodes have a newer layout, refreshes the view and asks the caller to
@@ -98,7 +99,13 @@ fn try_reserve(bound: &Arc<Semaphore>, bytes: usize) -> Result<OwnedSemaphorePer
     let permits = u32::try_from(bytes.max(CALL_BYTES_MIN)).unwrap_or(u32::MAX);
     Arc::clone(bound).try_acquire_many_owned(permits).map_err(|_| {
         let message = "the gateway is overloaded; try again shortly";
-        status_with_retry(Code::ResourceExhausted, Reason::Overloaded, message, &[], OVERLOAD_RETRY_DELAY)
+        status_with_retry(
+            Code::ResourceExhausted,
+            Reason::Overloaded,
+            message,
+            &[],
+            OVERLOAD_RETRY_DELAY,
+        )
     })
 }
 

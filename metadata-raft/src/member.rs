@@ -244,8 +244,8 @@ impl Running {
         if !is_simulated() {
             parts.spawn_audit(&config, tls, &tasks);
         }
-        parts.spawn_group(&config, &removed, &tasks);
         parts.spawn_leader_tasks(&opened.log, &tasks)?;
+        parts.spawn_group(&config, &removed, &tasks);
 
         #[cfg(test)]
         let leader_tasks = parts.leader_tasks();

@@ -125,7 +125,9 @@ mod tests {
     #[test]
     fn method_paths_and_reason_lists_are_well_formed() {
         let methods = methods();
-        for expected_path in ["/coffer.v1.ChunkService/PutChunks", "/coffer.v1.DirectoryService/Read"] {
+        for expected_path in
+            ["/coffer.v1.ChunkService/PutChunks", "/coffer.v1.DirectoryService/Read"]
+        {
             assert!(methods.iter().any(|(method, _)| method == expected_path), "{methods:?}");
         }
     }

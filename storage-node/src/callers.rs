@@ -112,7 +112,13 @@ fn try_reserve(bound: &Arc<Semaphore>, bytes: usize) -> Result<OwnedSemaphorePer
     let permits = u32::try_from(bytes.max(CALL_BYTES_MIN)).unwrap_or(u32::MAX);
     Arc::clone(bound).try_acquire_many_owned(permits).map_err(|_| {
         let message = "the storage node is overloaded; try again shortly";
-        status_with_retry(Code::ResourceExhausted, Reason::Overloaded, message, &[], OVERLOAD_RETRY_DELAY)
+        status_with_retry(
+            Code::ResourceExhausted,
+            Reason::Overloaded,
+            message,
+            &[],
+            OVERLOAD_RETRY_DELAY,
+        )
     })
 }
 

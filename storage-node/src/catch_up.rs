@@ -64,10 +64,14 @@ mod tests {
         assert!(wait.is_over(1, began + STALL_TIMEOUT * 2), "nobody has the rest");
 
         let mut wait = Wait::new(began);
-        let steps = u32::try_from(CATCH_UP_TIMEOUT.as_secs() / STALL_TIMEOUT.as_secs()).unwrap_or(0) * 2;
+        let steps =
+            u32::try_from(CATCH_UP_TIMEOUT.as_secs() / STALL_TIMEOUT.as_secs()).unwrap_or(0) * 2;
         for step in 1..steps {
             assert!(!wait.is_over(u64::from(step), began + STALL_TIMEOUT / 2 * step));
         }
-        assert!(wait.is_over(u64::from(steps), began + CATCH_UP_TIMEOUT), "a large volume takes longer");
+        assert!(
+            wait.is_over(u64::from(steps), began + CATCH_UP_TIMEOUT),
+            "a large volume takes longer"
+        );
     }
 }

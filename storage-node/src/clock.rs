@@ -26,7 +26,11 @@ impl LogClock {
     /// Records a log time from the metadata group. The estimate never goes back.
     pub(crate) fn learn(&self, time: LogTime) {
         let mut last_reported = self.last_reported.lock();
-        if time > LogTime::ZERO && last_reported.is_none_or(|(reported_time, received_at)| time > extrapolate(reported_time, received_at)) {
+        if time > LogTime::ZERO
+            && last_reported.is_none_or(|(reported_time, received_at)| {
+                time > extrapolate(reported_time, received_at)
+            })
+        {
             *last_reported = Some((time, Instant::now()));
         }
     }

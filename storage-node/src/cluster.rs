@@ -112,8 +112,7 @@ impl Cluster {
                 break;
             }
         }
-        let view =
-            View { descriptor: Arc::new(chain.descriptor.clone()), layouts: Arc::new([]) };
+        let view = View { descriptor: Arc::new(chain.descriptor.clone()), layouts: Arc::new([]) };
         Ok(Self {
             id,
             folder,
@@ -222,10 +221,12 @@ impl Cluster {
             }
         }
         let has_retired_layout = current_view.layouts.len() > layouts.len();
-        if version < current_view.layout_version() || version == current_view.layout_version() && !has_retired_layout {
+        if version < current_view.layout_version()
+            || version == current_view.layout_version() && !has_retired_layout
+        {
             return Ok(());
         }
-        tracing::info!(version, previous = layouts.len() - 1, "the layouts changed");
+        tracing::info!(version, former = layouts.len() - 1, "the layouts changed");
         let mut view = self.view.write();
         view.layouts = layouts.into();
         Ok(())

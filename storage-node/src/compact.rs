@@ -189,7 +189,8 @@ impl<D: Disk> Compactor<D> {
             }
         }
         // Remove empty segments first, which needs no space.
-        let (empty, non_empty): (Vec<_>, Vec<_>) = chosen.into_iter().partition(|it| it.live_bytes == 0);
+        let (empty, non_empty): (Vec<_>, Vec<_>) =
+            chosen.into_iter().partition(|it| it.live_bytes == 0);
         let mut removed = self.reclaim(&empty).await?;
         if !non_empty.is_empty() {
             let fitting = fitting(&non_empty, &self.space()?);

@@ -72,7 +72,9 @@ fn scaled_grace_period_ms(grace_period: Duration, used_bytes: u64, capacity_byte
     let (full_grace_per_mille, no_grace_per_mille) = GRACE_FREE_PER_MILLE;
     let free = u128::from(capacity_bytes.saturating_sub(used_bytes)) * 1000
         / u128::from(capacity_bytes.max(1));
-    let ms = grace_period.as_millis() * (free.clamp(no_grace_per_mille, full_grace_per_mille) - no_grace_per_mille) / (full_grace_per_mille - no_grace_per_mille);
+    let ms = grace_period.as_millis()
+        * (free.clamp(no_grace_per_mille, full_grace_per_mille) - no_grace_per_mille)
+        / (full_grace_per_mille - no_grace_per_mille);
     u64::try_from(ms).unwrap_or(u64::MAX)
 }
 

@@ -63,13 +63,17 @@ enum MarkStatus {
 /// Compares the node's mark with a member's newest log entry. `other_log` is set if the member reported a different
 /// log.
 fn check_mark(node_mark: Option<Mark>, newest: Option<Mark>, other_log: bool) -> MarkStatus {
-    let Some(node_mark) = node_mark else { return newest.map_or(MarkStatus::Nothing, MarkStatus::Confirms) };
+    let Some(node_mark) = node_mark else {
+        return newest.map_or(MarkStatus::Nothing, MarkStatus::Confirms);
+    };
     match newest {
         None if other_log => MarkStatus::IsShorter,
         None => MarkStatus::Nothing,
         Some(newest) if newest.sequence < node_mark.sequence && other_log => MarkStatus::IsShorter,
         Some(newest) if newest.sequence < node_mark.sequence => MarkStatus::Nothing,
-        Some(newest) if other_log || newest.sequence == node_mark.sequence && newest != node_mark => {
+        Some(newest)
+            if other_log || newest.sequence == node_mark.sequence && newest != node_mark =>
+        {
             MarkStatus::Denies
         }
         Some(newest) => MarkStatus::Confirms(newest),

@@ -395,7 +395,9 @@ impl Index {
     }
 
     pub(crate) fn set_owner(&self, owner: &[u8; 16]) -> Result<(), IndexError> {
-        self.db.put_cf(self.family(META), OWNER_KEY, encode(owner)).map_err(|it| self.write_failed(it))
+        self.db
+            .put_cf(self.family(META), OWNER_KEY, encode(owner))
+            .map_err(|it| self.write_failed(it))
     }
 
     pub(crate) fn write(&self, batch: &IndexBatch) -> Result<(), IndexError> {
@@ -490,7 +492,9 @@ impl Index {
     }
 
     pub(crate) fn set_pass(&self, pass: &ScrubPass) -> Result<(), IndexError> {
-        self.db.put_cf(self.family(META), SCRUB_PASS_KEY, encode(pass)).map_err(|it| self.write_failed(it))
+        self.db
+            .put_cf(self.family(META), SCRUB_PASS_KEY, encode(pass))
+            .map_err(|it| self.write_failed(it))
     }
 
     /// Applies `updates` atomically. Chunks already marked as missing or surplus keep their timestamp.

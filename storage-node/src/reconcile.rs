@@ -331,10 +331,11 @@ impl<D: Disk> Reconciler<D> {
     fn end(&mut self, sweep: Sweep) {
         self.due = Instant::now() + self.schedule.compare_every;
         let pause = self.schedule.poll_every * POLLS_WHEN_FULL;
-        self.due_when_full = Instant::now() + pause.max(self.began.elapsed() * PAUSE_FACTOR_WHEN_FULL);
+        self.due_when_full =
+            Instant::now() + pause.max(self.began.elapsed() * PAUSE_FACTOR_WHEN_FULL);
         self.too_many_missing = sweep.too_many_missing;
         let missing = sweep.missing;
-        tracing::debug!(missing = missing.len(), "reconciliation complete");
+        tracing::debug!(lacking = missing.len(), "reconciliation complete");
         self.claim =
             sweep.began.filter(|_| !sweep.too_many_missing).map(|share| Claim { share, missing });
     }

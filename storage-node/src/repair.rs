@@ -335,7 +335,8 @@ impl<D: Disk> RepairWorker<D> {
             SiblingServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let mut remaining = chunks;
         while !remaining.is_empty() {
-            let chunk_ids = remaining.iter().map(|id| Bytes::copy_from_slice(id.as_bytes())).collect();
+            let chunk_ids =
+                remaining.iter().map(|id| Bytes::copy_from_slice(id.as_bytes())).collect();
             let request = wire::PullChunksRequest { chunk_ids, grant: Bytes::new() };
             let response = catch_decode_panic(client.pull_chunks(request)).await?.into_inner();
             // Empty entries after the last returned chunk may only mean that the response was full.
@@ -345,7 +346,8 @@ impl<D: Disk> RepairWorker<D> {
             };
             let (requested, rest) = remaining.split_at(remaining.len().min(last + 1));
             remaining = rest;
-            let absent = requested.iter().zip(&response.chunks).filter(|(_, bytes)| bytes.is_empty());
+            let absent =
+                requested.iter().zip(&response.chunks).filter(|(_, bytes)| bytes.is_empty());
             pulled.absent.extend(absent.map(|(chunk, _)| *chunk));
             pulled.verified += self.store_fetched(sibling, requested, response.chunks).await?;
         }

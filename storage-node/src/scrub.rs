@@ -57,9 +57,16 @@ impl Pace {
 
     /// The delay before scrubbing `next`. The pass has run for `elapsed`, and the last read, of `last_read_bytes`,
     /// started `since_last_read` ago.
-    fn pause(&self, next: &ShardKey, elapsed: Duration, last_read_bytes: u64, since_last_read: Duration) -> Duration {
+    fn pause(
+        &self,
+        next: &ShardKey,
+        elapsed: Duration,
+        last_read_bytes: u64,
+        since_last_read: Duration,
+    ) -> Duration {
         let due = part_of(self.pass, id_position(next));
-        due.saturating_sub(elapsed).max(self.time_for(last_read_bytes).saturating_sub(since_last_read))
+        due.saturating_sub(elapsed)
+            .max(self.time_for(last_read_bytes).saturating_sub(since_last_read))
     }
 
     /// The minimum time that reading `bytes` takes under the rate limit.

@@ -284,7 +284,8 @@ impl<D: Disk> Store<D> {
             let end_offset = recover(&index, &segment, number, is_last, &mut totals)?;
             let length = segment.length()?;
             segments.add(number, length);
-            end = Some(ActiveSegment { number, at: end_offset, length, segment: Arc::new(segment) });
+            end =
+                Some(ActiveSegment { number, at: end_offset, length, segment: Arc::new(segment) });
         }
         let Sizes { segment_bytes, hold_ms, capacity_bytes } = sizes;
         let shared = Arc::new(Shared {

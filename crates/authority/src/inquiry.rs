@@ -67,7 +67,8 @@ impl Inquiry {
             answered.extend(inquiry.follow(address).await.map(|()| address));
         }
         let members = &inquiry.descriptor.members;
-        let reachable_members = members.iter().filter(|member| answered.contains(&&member.address)).count();
+        let reachable_members =
+            members.iter().filter(|member| answered.contains(&&member.address)).count();
         if reachable_members <= members.len() / 2 {
             return Err(InquiryError::NoMajority);
         }

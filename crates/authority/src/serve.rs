@@ -61,7 +61,7 @@ pub enum Error {
     #[error("cannot use the authority's volume")]
     Volume(#[source] IdentityError),
     #[error(
-        "cannot bootstrap the cluster without an administrator key: create one with `coffer admin new` and \
+        "cannot bootstrap the cluster without an administrator key: create one with `coffer admin key` and \
          set `administrator` to its directory ({})",
         path.display()
     )]
@@ -121,7 +121,8 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
             "this setting applies only at bootstrap; the new value is ignored"
         );
     }
-    let own_certificate = OwnCertificate { peer: identity.process_id().clone(), config: config.clone() };
+    let own_certificate =
+        OwnCertificate { peer: identity.process_id().clone(), config: config.clone() };
     let files = own_certificate.issue()?;
     let tls = LiveTls::load(files, ClientAuth::None)?;
     let listener = TcpListener::bind(config.listen)

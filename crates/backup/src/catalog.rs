@@ -71,7 +71,8 @@ pub(crate) fn chain(spans: &[Span], mut position: u64) -> Vec<&Span> {
     loop {
         candidates.extend(std::iter::from_fn(|| sorted.pop_if(|span| span.after <= position)));
         candidates.retain(|span| span.until > position);
-        let Some(next) = candidates.iter().copied().max_by_key(|span| (span.written_ms, span.until))
+        let Some(next) =
+            candidates.iter().copied().max_by_key(|span| (span.written_ms, span.until))
         else {
             return chain;
         };

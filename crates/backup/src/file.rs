@@ -241,7 +241,8 @@ impl Reader {
     /// Unwraps the file key, so that further records are decrypted.
     pub(crate) fn unlock(&mut self, key: &BackupKey) -> Result<(), BackupError> {
         let (own_recipient, keys) = (key.recipient(), &self.header.keys);
-        let Some((_, wrapped)) = keys.iter().find(|(recipient, _)| recipient == own_recipient.as_bytes())
+        let Some((_, wrapped)) =
+            keys.iter().find(|(recipient, _)| recipient == own_recipient.as_bytes())
         else {
             let recipients: Vec<String> =
                 keys.iter().map(|(it, _)| Recipient::from_bytes(*it).to_string()).collect();

@@ -86,7 +86,8 @@ impl Console {
         }
         // After an outage or a failed verification, leave the pending cross-checks to the next command.
         let error = result.as_ref().err().and_then(anyhow::Error::downcast_ref::<ClientError>);
-        let should_cross_check = !error.is_some_and(|it| it.is_temporary() || it.is_verification_failure());
+        let should_cross_check =
+            !error.is_some_and(|it| it.is_temporary() || it.is_verification_failure());
         let contradiction = if should_cross_check {
             session.cross_check().await.err()
         } else {

@@ -217,8 +217,13 @@ impl Engine {
         clock.note(response.log_time_ms);
         let cluster = self.pinned.cluster;
         let signed_answers_flag = self.signed_answers_mark(name).await?;
-        let registration =
-            Registration::new(cluster, name, (login_record, &export_key), signed_answers_flag, options)?;
+        let registration = Registration::new(
+            cluster,
+            name,
+            (login_record, &export_key),
+            signed_answers_flag,
+            options,
+        )?;
         let signer = (name, registration.user.principal, &registration.opened.keyring.identity);
         let ops = std::slice::from_ref(&registration.op);
         let outcome = self.submit_as(signer, &clock, ops, Some(CheckPolicy::Warn)).await?;
@@ -327,8 +332,15 @@ impl Engine {
         let cluster = self.pinned.cluster;
         let owner = KeyringOwner { cluster, principal: user.leaf.principal };
         let keyring = sealed.with_password(&owner, &opened, &export_key)?.encode();
-        self.replace_keyring((name, &user), &opened.keyring, keyring, login_record, &clock, open_sessions)
-            .await
+        self.replace_keyring(
+            (name, &user),
+            &opened.keyring,
+            keyring,
+            login_record,
+            &clock,
+            open_sessions,
+        )
+        .await
     }
 
     /// Resets the password with the recovery code, and returns a new code to be shown once. The old password and code
@@ -416,7 +428,8 @@ impl Engine {
         let wraps = wraps.into_iter().chain(self.signed_answers_mark(name).await?).collect();
         let epoch = user.leaf.keyring_epoch + 1;
         let sealed = SealedKeyring::seal(&owner, epoch, &key, keyring, wraps)?.encode();
-        self.replace_keyring((name, user), keyring, sealed, login_record, clock, open_sessions).await?;
+        self.replace_keyring((name, user), keyring, sealed, login_record, clock, open_sessions)
+            .await?;
         Ok(Registered { recovery_code })
     }
 

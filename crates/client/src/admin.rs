@@ -223,7 +223,9 @@ impl Administration {
     async fn check_user(&self, review: &Review) -> Result<(), ClientError> {
         let Proposed::Order { order, user: Some(user) } = &review.proposed else { return Ok(()) };
         let matches_user = match order.what {
-            Decision::Quota { home: Some(ordered_home), .. } => self.home_of(user).await? == ordered_home,
+            Decision::Quota { home: Some(ordered_home), .. } => {
+                self.home_of(user).await? == ordered_home
+            }
             Decision::Suspend { principal, .. } => self.principal_of(user).await? == principal,
             _ => true,
         };

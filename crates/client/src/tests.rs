@@ -329,7 +329,9 @@ async fn cached_listing_fetches_only_changes() {
 
     // Too many changes for an incremental refresh.
     for number in 0..90 {
-        put(&other_session, &format!("/ada/many-{number}"), b"x", &PutOptions::standard()).await.unwrap();
+        put(&other_session, &format!("/ada/many-{number}"), b"x", &PutOptions::standard())
+            .await
+            .unwrap();
     }
     entry_count.store(0, Ordering::Relaxed);
     let relisted = world.session.list(&home, false).await.unwrap();
@@ -508,7 +510,8 @@ async fn page_tokens_are_bound_to_their_listing() {
         assert!(page.items.len() <= 3);
         names.extend(page.items.into_iter().map(|item| item.name.to_string()));
         let Some(next) = page.next else { break };
-        let other_listing = world.session.list_page(&path("/ada/other"), false, 3, Some(&next)).await;
+        let other_listing =
+            world.session.list_page(&path("/ada/other"), false, 3, Some(&next)).await;
         assert!(matches!(other_listing, Err(ClientError::WrongPageToken)), "{other_listing:?}");
         let deleted = world.session.list_page(&home, true, 3, Some(&next)).await;
         assert!(matches!(deleted, Err(ClientError::WrongPageToken)), "{deleted:?}");

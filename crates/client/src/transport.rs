@@ -185,7 +185,8 @@ impl Credentials {
     pub fn proof_for(&self, audience: ClusterId) -> Vec<u8> {
         let mut latest = self.latest.lock();
         // Uses the wall clock, because the monotonic clock stops during a suspend.
-        latest.retain(|_, (created_at, _)| created_at.elapsed().is_ok_and(|age| age < PROOF_AGE_MAX));
+        latest
+            .retain(|_, (created_at, _)| created_at.elapsed().is_ok_and(|age| age < PROOF_AGE_MAX));
         if let Some((_, proof)) = latest.get(&audience) {
             return proof.clone();
         }

@@ -222,7 +222,8 @@ pub fn open_root_key(
     } else {
         ChildSecret::Directory(DirectorySecret::from_plaintext(&plaintext)?)
     };
-    let actual_commitment = secret.object_key().commitment(&context.cluster, &context.vault, context.epoch);
+    let actual_commitment =
+        secret.object_key().commitment(&context.cluster, &context.vault, context.epoch);
     if bool::from(actual_commitment.as_bytes().ct_eq(commitment.as_bytes())) {
         Ok(secret)
     } else {

@@ -201,7 +201,8 @@ impl Keyring {
     pub fn renewed(&self, home: DirectorySecret) -> Self {
         let hpke = HpkeSecret::from_secret_bytes(self.hpke.as_secret_bytes());
         let outgoing_keys = FormerKeys { identity: self.identity.public_key(), hpke, home };
-        let previous = self.previous.iter().map(FormerKeys::copied).chain([outgoing_keys]).collect();
+        let previous =
+            self.previous.iter().map(FormerKeys::copied).chain([outgoing_keys]).collect();
         Self { pins: self.pins.clone(), previous, ..Self::generate() }
     }
 
@@ -385,7 +386,8 @@ impl SealedKeyring {
         }
         let plaintext = keys.with_siv_context(owner, id, |siv| siv.open(body))?;
         let key = KeyringKey(plaintext.as_ref().try_into().map_err(|_| CryptoError::Tampered)?);
-        let plaintext = with_keyring_siv_context(owner, self.epoch, &key, |siv| siv.open(&self.sealed))?;
+        let plaintext =
+            with_keyring_siv_context(owner, self.epoch, &key, |siv| siv.open(&self.sealed))?;
         Ok(OpenKeyring { keyring: Keyring::from_plaintext(&plaintext)?, key })
     }
 }

@@ -72,7 +72,11 @@ impl Label {
 }
 
 /// HKDF-Expand(SHA-512, key, label ‖ 0x00 ‖ context). The key is already uniformly random, so there is no extract step.
-pub(crate) fn derive<const N: usize>(key: &[u8], label: Label, context: &[u8]) -> Zeroizing<[u8; N]> {
+pub(crate) fn derive<const N: usize>(
+    key: &[u8],
+    label: Label,
+    context: &[u8],
+) -> Zeroizing<[u8; N]> {
     let mut derived = Zeroizing::new([0u8; N]);
     expand(key, &[label.text().as_bytes(), &[0], context], derived.as_mut_slice());
     derived

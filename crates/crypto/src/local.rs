@@ -13,7 +13,10 @@ pub struct LocalKey(Zeroizing<[u8; 32]>);
 
 impl LocalKey {
     pub fn of(user_secret: &HpkeSecret) -> Self {
-        Self(Zeroizing::new(blake3::derive_key("coffer/v1/local/changes", user_secret.as_secret_bytes())))
+        Self(Zeroizing::new(blake3::derive_key(
+            "coffer/v1/local/changes",
+            user_secret.as_secret_bytes(),
+        )))
     }
 
     pub fn encrypt(&self, plaintext: &[u8]) -> Vec<u8> {

@@ -70,8 +70,13 @@ impl DirectorySecret {
         with: impl FnOnce(&SivContext<'_>) -> T,
     ) -> T {
         let NameContext { cluster, directory, inode } = context;
-        let associated_data = [&cluster.as_bytes()[..], directory.as_bytes(), inode.as_bytes(), random];
-        with(&SivContext { key: self.derive(Label::Name), purpose: Purpose::Name, place: &associated_data })
+        let associated_data =
+            [&cluster.as_bytes()[..], directory.as_bytes(), inode.as_bytes(), random];
+        with(&SivContext {
+            key: self.derive(Label::Name),
+            purpose: Purpose::Name,
+            place: &associated_data,
+        })
     }
 }
 

@@ -117,7 +117,8 @@ mod tests {
     fn padded_length_rarely_identifies_file() {
         let cargo = std::env::var_os("CARGO_HOME").map(PathBuf::from);
         let cargo = cargo.or_else(|| std::env::home_dir().map(|home| home.join(".cargo"))).unwrap();
-        let (workspace_dependencies, mut lengths, mut trees) = (third_party_crates(), Vec::new(), Vec::new());
+        let (workspace_dependencies, mut lengths, mut trees) =
+            (third_party_crates(), Vec::new(), Vec::new());
         for registry in std::fs::read_dir(cargo.join("registry/src")).unwrap() {
             for tree in std::fs::read_dir(registry.unwrap().path()).unwrap() {
                 let tree = tree.unwrap();
@@ -129,8 +130,9 @@ mod tests {
         }
         let files = lengths.len();
         assert!(files > 10_000, "{files} files are too few to compare");
-        let unique_padded =
-            count_unique(lengths.iter().map(|it| (it / SLOT_BYTES, padded_len(it % SLOT_BYTES, SLOT_BYTES))));
+        let unique_padded = count_unique(
+            lengths.iter().map(|it| (it / SLOT_BYTES, padded_len(it % SLOT_BYTES, SLOT_BYTES))),
+        );
         let unique_unpadded = count_unique(lengths);
         let (count, unique_trees) = (trees.len(), count_unique(trees));
         println!(
@@ -138,6 +140,9 @@ mod tests {
         );
         // docs/threat-model.md relies on this bound.
         assert!(unique_padded * 500 < files, "{unique_padded} of {files}");
-        assert!(unique_unpadded * 10 > files, "the corpus has too few unique lengths: {unique_unpadded}");
+        assert!(
+            unique_unpadded * 10 > files,
+            "the corpus has too few unique lengths: {unique_unpadded}"
+        );
     }
 }

@@ -61,7 +61,11 @@ fn slot<T>(
     with: impl FnOnce(&SivContext<'_>) -> T,
 ) -> T {
     let associated_data = [&context.cluster.as_bytes()[..], context.vault.as_bytes(), random];
-    with(&SivContext { key: root.derive(Label::Path), purpose: Purpose::Path, place: &associated_data })
+    with(&SivContext {
+        key: root.derive(Label::Path),
+        purpose: Purpose::Path,
+        place: &associated_data,
+    })
 }
 
 #[cfg(test)]

@@ -53,15 +53,20 @@ pub fn open_attrs(
 ) -> Result<Plaintext, CryptoError> {
     let (random, body) = sealed.split_first_chunk::<RANDOM_BYTES>().ok_or(CryptoError::Tampered)?;
     let associated_data = [&context.cluster.as_bytes()[..], context.inode.as_bytes(), random];
-    SivContext { key: key.derive(Label::Attrs), purpose: Purpose::Attrs, place: &associated_data }.open(body)
+    SivContext { key: key.derive(Label::Attrs), purpose: Purpose::Attrs, place: &associated_data }
+        .open(body)
 }
 
 /// Encrypts version metadata. Deterministic for a given write.
 pub fn seal_version(key: &FileKey, context: &VersionContext, plaintext: &[u8]) -> Vec<u8> {
     let VersionContext { cluster, inode, write } = context;
     let associated_data = [&cluster.as_bytes()[..], inode.as_bytes(), write.as_bytes()];
-    SivContext { key: key.derive(Label::Version), purpose: Purpose::Version, place: &associated_data }
-        .seal(&[], plaintext)
+    SivContext {
+        key: key.derive(Label::Version),
+        purpose: Purpose::Version,
+        place: &associated_data,
+    }
+    .seal(&[], plaintext)
 }
 
 pub fn open_version(
@@ -71,8 +76,12 @@ pub fn open_version(
 ) -> Result<Plaintext, CryptoError> {
     let VersionContext { cluster, inode, write } = context;
     let associated_data = [&cluster.as_bytes()[..], inode.as_bytes(), write.as_bytes()];
-    SivContext { key: key.derive(Label::Version), purpose: Purpose::Version, place: &associated_data }
-        .open(sealed)
+    SivContext {
+        key: key.derive(Label::Version),
+        purpose: Purpose::Version,
+        place: &associated_data,
+    }
+    .open(sealed)
 }
 
 #[cfg(test)]

@@ -227,7 +227,11 @@ impl BearerToken {
         Ok(session)
     }
 
-    fn with_siv_context<T>(&self, cluster: &ClusterId, with: impl FnOnce(&SivContext<'_>) -> T) -> T {
+    fn with_siv_context<T>(
+        &self,
+        cluster: &ClusterId,
+        with: impl FnOnce(&SivContext<'_>) -> T,
+    ) -> T {
         let associated_data = [&cluster.as_bytes()[..], self.session.as_hash().as_bytes()];
         let key = derive(&self.key, Label::Session, &[]);
         with(&SivContext { key, purpose: Purpose::Session, place: &associated_data })

@@ -79,7 +79,11 @@ mod tests {
         assert!(key.verify(Domain::Session, &other_cluster, b"certificate", &signature).is_err());
         assert!(key.verify(Domain::Session, &cluster, b"other", &signature).is_err());
         let session_public_key = session.public_key();
-        assert!(session_public_key.verify(Domain::Session, &cluster, b"certificate", &signature).is_err());
+        assert!(
+            session_public_key
+                .verify(Domain::Session, &cluster, b"certificate", &signature)
+                .is_err()
+        );
 
         let restored = SessionKey::from_secret_bytes(&session.to_secret_bytes());
         assert_eq!(restored.public_key(), session_public_key);

@@ -42,12 +42,15 @@ impl DirectorySecret {
     /// Wraps a child's key for its directory entry.
     pub fn wrap(&self, context: &WrapContext, child: &ChildSecret) -> Vec<u8> {
         let key = self.derive(Label::Wrap);
-        let associated_data = (&context.cluster, &context.directory, &context.child, context.generation);
+        let associated_data =
+            (&context.cluster, &context.directory, &context.child, context.generation);
         match child {
             ChildSecret::Directory(secret) => {
                 seal(key, Purpose::EntryDirectory, associated_data, &secret.to_plaintext())
             }
-            ChildSecret::File(file) => seal(key, Purpose::EntryFile, associated_data, &file.to_plaintext()),
+            ChildSecret::File(file) => {
+                seal(key, Purpose::EntryFile, associated_data, &file.to_plaintext())
+            }
         }
     }
 
@@ -55,7 +58,8 @@ impl DirectorySecret {
     /// that distinction.
     pub fn unwrap(&self, context: &WrapContext, wrap: &[u8]) -> Result<ChildSecret, CryptoError> {
         let key = self.derive(Label::Wrap);
-        let associated_data = (&context.cluster, &context.directory, &context.child, context.generation);
+        let associated_data =
+            (&context.cluster, &context.directory, &context.child, context.generation);
         match wrap.len() {
             DIRECTORY_WRAP_BYTES => {
                 let plaintext = open(key, Purpose::EntryDirectory, associated_data, wrap)?;
@@ -73,7 +77,8 @@ impl DirectorySecret {
     /// Wraps this directory's previous secrets under the current ones, so that new members can read history and items
     /// not yet rotated.
     pub fn wrap_previous(&self, context: &PreviousContext, previous: &Self) -> Vec<u8> {
-        let associated_data = (&context.cluster, &context.inode, &context.inode, context.generation);
+        let associated_data =
+            (&context.cluster, &context.inode, &context.inode, context.generation);
         seal(
             self.derive(Label::WrapPrevious),
             Purpose::PreviousDirectory,
@@ -87,9 +92,14 @@ impl DirectorySecret {
         context: &PreviousContext,
         wrap: &[u8],
     ) -> Result<Self, CryptoError> {
-        let associated_data = (&context.cluster, &context.inode, &context.inode, context.generation);
-        let plaintext =
-            open(self.derive(Label::WrapPrevious), Purpose::PreviousDirectory, associated_data, wrap)?;
+        let associated_data =
+            (&context.cluster, &context.inode, &context.inode, context.generation);
+        let plaintext = open(
+            self.derive(Label::WrapPrevious),
+            Purpose::PreviousDirectory,
+            associated_data,
+            wrap,
+        )?;
         Self::from_plaintext(&plaintext)
     }
 }
@@ -97,7 +107,8 @@ impl DirectorySecret {
 impl FileKey {
     /// Wraps this file's previous key under the current one.
     pub fn wrap_previous(&self, context: &PreviousContext, previous: &Self) -> Vec<u8> {
-        let associated_data = (&context.cluster, &context.inode, &context.inode, context.generation);
+        let associated_data =
+            (&context.cluster, &context.inode, &context.inode, context.generation);
         seal(
             self.derive(Label::WrapPrevious),
             Purpose::PreviousFile,
@@ -111,8 +122,10 @@ impl FileKey {
         context: &PreviousContext,
         wrap: &[u8],
     ) -> Result<Self, CryptoError> {
-        let associated_data = (&context.cluster, &context.inode, &context.inode, context.generation);
-        let plaintext = open(self.derive(Label::WrapPrevious), Purpose::PreviousFile, associated_data, wrap)?;
+        let associated_data =
+            (&context.cluster, &context.inode, &context.inode, context.generation);
+        let plaintext =
+            open(self.derive(Label::WrapPrevious), Purpose::PreviousFile, associated_data, wrap)?;
         Self::from_plaintext(&plaintext)
     }
 }
@@ -156,8 +169,12 @@ fn seal(
     plaintext: &[u8],
 ) -> Vec<u8> {
     let (cluster, wrapping_inode, child, generation) = associated_data;
-    let associated_data =
-        [&cluster.as_bytes()[..], wrapping_inode.as_bytes(), child.as_bytes(), &generation.to_le_bytes()];
+    let associated_data = [
+        &cluster.as_bytes()[..],
+        wrapping_inode.as_bytes(),
+        child.as_bytes(),
+        &generation.to_le_bytes(),
+    ];
     SivContext { key, purpose, place: &associated_data }.seal(&[], plaintext)
 }
 
@@ -168,8 +185,12 @@ fn open(
     wrap: &[u8],
 ) -> Result<crate::plaintext::Plaintext, CryptoError> {
     let (cluster, wrapping_inode, child, generation) = associated_data;
-    let associated_data =
-        [&cluster.as_bytes()[..], wrapping_inode.as_bytes(), child.as_bytes(), &generation.to_le_bytes()];
+    let associated_data = [
+        &cluster.as_bytes()[..],
+        wrapping_inode.as_bytes(),
+        child.as_bytes(),
+        &generation.to_le_bytes(),
+    ];
     SivContext { key, purpose, place: &associated_data }.open(wrap)
 }
 

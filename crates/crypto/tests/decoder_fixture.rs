@@ -149,7 +149,9 @@ fn proof(bundle: &SignedBundle, index: u16) -> String {
 
 /// Varied bytes whose period is not a power of two.
 fn content(length: usize, seed: usize) -> Vec<u8> {
-    (0..length).map(|position| ((position * 31 + position / 251 + seed) % 256).to_le_bytes()[0]).collect()
+    (0..length)
+        .map(|position| ((position * 31 + position / 251 + seed) % 256).to_le_bytes()[0])
+        .collect()
 }
 
 /// A file or symlink in the directory, with its wrapped key.
@@ -273,7 +275,8 @@ impl Store {
     }
 
     fn chunks(&self) -> BTreeMap<String, String> {
-        let to_hex_pair = |(id, sealed): (&ChunkId, &Vec<u8>)| (id.to_string(), hex::encode(sealed));
+        let to_hex_pair =
+            |(id, sealed): (&ChunkId, &Vec<u8>)| (id.to_string(), hex::encode(sealed));
         self.chunks.iter().map(to_hex_pair).collect()
     }
 }
@@ -416,8 +419,10 @@ fn build() -> Value {
     let sparse_slots = store.seal(&sparse, second_write, &[(99, &tail)], 99);
     let sparse_root = store.manifest((None, 0), 100, &sparse_slots);
     let sparse_length = 99 * SLOT_BYTES + tail.len();
-    let sparse_version = sparse
-        .version(second_write, &VersionInfo { length: sparse_length as u64, mtime_ns: 2, inline: None });
+    let sparse_version = sparse.version(
+        second_write,
+        &VersionInfo { length: sparse_length as u64, mtime_ns: 2, inline: None },
+    );
     let sparse_head =
         HeadLeaf { version: 2, ..head_leaf(second_write, 100, sparse_root, &sparse_version) };
     let (sparse_key, sparse_leaf, sparse_name) = sparse.entry(&directory, "sparse");
@@ -528,8 +533,12 @@ fn build() -> Value {
         ],
     );
     let unknown_key = TestSigner(SigningKey::from_bytes(&[9; 32]));
-    let signed_by_unknown_key =
-        bundle(author, &unknown_key, 5, &[create((large_key, large_leaf), large_attrs, large_head)]);
+    let signed_by_unknown_key = bundle(
+        author,
+        &unknown_key,
+        5,
+        &[create((large_key, large_leaf), large_attrs, large_head)],
+    );
     let wrong_name = with_field(
         with_field(large_file.file(), "entry", json!(proof(&inconsistent, 0))),
         "name",
@@ -540,7 +549,8 @@ fn build() -> Value {
         "pages",
         json!(store.pages_of(&swapped_head)),
     );
-    let unknown_author = with_field(large_file.file(), "entry", json!(proof(&signed_by_unknown_key, 0)));
+    let unknown_author =
+        with_field(large_file.file(), "entry", json!(proof(&signed_by_unknown_key, 0)));
 
     let mut sparse_content = vec![0; 99 * SLOT_BYTES];
     sparse_content.extend_from_slice(&tail);

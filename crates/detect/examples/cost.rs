@@ -63,6 +63,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("{events} events of {} bytes, {USERS} users", line(USERS).len());
     println!("parsing and rules:    {:.2} µs per event", micros(detect_time));
     println!("only scanning JSON:   {:.2} µs per event", micros(scan_time));
-    println!("peak memory:          {:.1} MiB", f64::from(process_memory_kib("VmHWM:")? - initial_rss_kib) / 1024.0);
+    println!(
+        "peak memory:          {:.1} MiB",
+        f64::from(process_memory_kib("VmHWM:")? - initial_rss_kib) / 1024.0
+    );
     Ok(())
 }

@@ -320,9 +320,12 @@ impl Expectation {
 /// Inserts a finding and returns its index. If the list is full, evicts the one with the lowest priority.
 pub(crate) fn insert_bounded(findings: &mut Vec<Tracked<Finding>>, new: Tracked<Finding>) -> usize {
     if findings.len() >= FINDINGS_PER_RULE {
-        let same_subject_indices = (0..findings.len()).filter(|index| findings[*index].value.subject == new.value.subject);
+        let same_subject_indices =
+            (0..findings.len()).filter(|index| findings[*index].value.subject == new.value.subject);
         let oldest = match same_subject_indices.clone().count() >= FINDINGS_PER_SUBJECT {
-            true => same_subject_indices.min_by_key(|index| retention_priority(&findings[*index].value)),
+            true => {
+                same_subject_indices.min_by_key(|index| retention_priority(&findings[*index].value))
+            }
             false => lowest_priority_index(findings),
         };
         findings.swap_remove(oldest.unwrap_or(0));
@@ -334,7 +337,9 @@ pub(crate) fn insert_bounded(findings: &mut Vec<Tracked<Finding>>, new: Tracked<
 /// Whether a finding from another member would be the first to be evicted from this full list.
 pub(crate) fn would_be_evicted(findings: &[Tracked<Finding>], other: &Finding) -> bool {
     findings.len() >= FINDINGS_PER_RULE
-        && lowest_priority_index(findings).is_some_and(|index| retention_priority(&findings[index].value) >= retention_priority(other))
+        && lowest_priority_index(findings).is_some_and(|index| {
+            retention_priority(&findings[index].value) >= retention_priority(other)
+        })
 }
 
 fn lowest_priority_index(findings: &[Tracked<Finding>]) -> Option<usize> {

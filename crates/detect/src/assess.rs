@@ -150,7 +150,8 @@ pub fn assess(
         return Err(AssessmentError);
     }
     let result = |scenario: &attacks::Scenario| {
-        let scenario_attacks = executed_attacks.iter().filter(|attack| attack.scenario.name() == scenario.name());
+        let scenario_attacks =
+            executed_attacks.iter().filter(|attack| attack.scenario.name() == scenario.name());
         score(scenario, scenario_attacks.map(|attack| (attack, detected_ms(attack))).collect())
     };
     let (above, below): (Vec<_>, Vec<_>) = attacks::scenarios().partition(|it| it.below.is_none());

@@ -80,7 +80,8 @@ impl<K: Copy + Eq + Hash, V: Default> Table<K, V> {
         let mut uses: Vec<u64> = self.entries.values().map(|(_, last_used)| *last_used).collect();
         let cutoff = *uses.select_nth_unstable(self.entries_max / 4).1;
         // `retain` would leave tombstones, which make the map double its allocation.
-        let kept: Vec<_> = self.entries.drain().filter(|(_, (_, last_used))| *last_used > cutoff).collect();
+        let kept: Vec<_> =
+            self.entries.drain().filter(|(_, (_, last_used))| *last_used > cutoff).collect();
         self.entries.extend(kept);
     }
 }

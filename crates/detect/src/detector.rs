@@ -196,8 +196,8 @@ impl Detector {
                 let page = Id((u128::from_le_bytes(first.0) ^ u128::from(files)).to_le_bytes());
                 let pages = self.count_distinct(Counter::DailyReads, event, &[page], READ_DEDUP_MS);
                 // Round randomly, by the first file's ID, so that short pages add up to the right total on average.
-                let reads =
-                    files.saturating_add(u32::from(first.0[0]) % LISTED_FILES_PER_READ) / LISTED_FILES_PER_READ;
+                let reads = files.saturating_add(u32::from(first.0[0]) % LISTED_FILES_PER_READ)
+                    / LISTED_FILES_PER_READ;
                 self.check_mass_read(event.user?, event, pages * reads)
             }
             Kind::Changed { is_aged: true } => {
@@ -207,8 +207,13 @@ impl Detector {
             }
             Kind::TreesRemoved { aged } => {
                 let trees = u32::try_from(event.ids.len()).unwrap_or(u32::MAX);
-                let files_per_tree_max = self.thresholds.mass_change_files.div_ceil(TREES_PER_THRESHOLD);
-                self.check_mass_change(event.user?, event, aged.min(trees.saturating_mul(files_per_tree_max)))
+                let files_per_tree_max =
+                    self.thresholds.mass_change_files.div_ceil(TREES_PER_THRESHOLD);
+                self.check_mass_change(
+                    event.user?,
+                    event,
+                    aged.min(trees.saturating_mul(files_per_tree_max)),
+                )
             }
             Kind::ProtectionLowered | Kind::DecoyRemoved => Some(
                 Count::single(Subject::Cluster, event).into_match(Rule::ProtectionLowered, Warning),
@@ -225,12 +230,10 @@ impl Detector {
             Kind::ServerFault(Rule::WrongChunk, server) => {
                 let count =
                     self.count(Counter::WrongChunks, Subject::Server(server), event, event.count);
-                Some(
-                    count.into_match(
-                        Rule::WrongChunk,
-                        if count.total >= 3 { Critical } else { Warning },
-                    ),
-                )
+                Some(count.into_match(
+                    Rule::WrongChunk,
+                    if count.total >= 3 { Critical } else { Warning },
+                ))
             }
             Kind::ServerFault(rule, server) => {
                 Some(Count::single(Subject::Server(server), event).into_match(rule, Critical))
@@ -273,15 +276,17 @@ impl Detector {
         let is_familiar = profile
             .zip(event.network)
             .is_some_and(|(profile, network)| profile.is_familiar(network, event.time_ms));
-        let has_succeeded =
-            profile.is_some_and(|profile| profile.added_network_within(event.time_ms, FAILURE_DELAY_MS));
-        let mut guessing_count = self.count(Counter::Failures, account, event, event.count).if_at_least(60);
+        let has_succeeded = profile
+            .is_some_and(|profile| profile.added_network_within(event.time_ms, FAILURE_DELAY_MS));
+        let mut guessing_count =
+            self.count(Counter::Failures, account, event, event.count).if_at_least(60);
         let mut guessed_password_count = None;
         if !is_familiar {
             let count = self.count(Counter::UnfamiliarFailures, account, event, event.count);
             guessing_count = count.if_at_least(10).or(guessing_count);
             let count = self.count(Counter::HourlyUnfamiliarFailures, account, event, event.count);
-            guessed_password_count = count.if_at_least(SUSPICIOUS_LOGIN_FAILURES).filter(|_| has_succeeded);
+            guessed_password_count =
+                count.if_at_least(SUSPICIOUS_LOGIN_FAILURES).filter(|_| has_succeeded);
         }
         [
             guessing_count.map(|count| count.into_match(Rule::Guessing, Warning)),
@@ -317,21 +322,29 @@ impl Detector {
         }
         let (subject, limits) = (Subject::User(user), self.thresholds);
         // The daily sum stays high after a large download. Ordinary reads must not raise a second finding for it.
-        let is_busy = |recent: Count| recent.total >= limits.daily_read_files() / BUSY_THRESHOLD_DIVISOR;
+        let is_busy =
+            |recent: Count| recent.total >= limits.daily_read_files() / BUSY_THRESHOLD_DIVISOR;
         // An attacker's reads could hide within the user's nightly backup volume, so the baseline does not apply to a
         // new network.
         if self.is_new_network(user, event) {
             let recent = self.count(Counter::NewNetworkReads, subject, event, files);
             let daily = self.count(Counter::NewNetworkDailyReads, subject, event, files);
             let count = recent.if_at_least(limits.new_network_read_files());
-            let count =
-                count.or(daily.if_at_least(limits.daily_read_files()).filter(|_| is_busy(recent)))?;
+            let count = count
+                .or(daily.if_at_least(limits.daily_read_files()).filter(|_| is_busy(recent)))?;
             return Some(count.into_match(Rule::MassRead, Critical));
         }
         let recent = self.count(Counter::Reads, subject, event, files);
-        let count = self.check_against_baseline(user, Peak::Reads, recent, limits.mass_read_files, event);
+        let count =
+            self.check_against_baseline(user, Peak::Reads, recent, limits.mass_read_files, event);
         let daily = self.count(Counter::DailyReads, subject, event, files);
-        let daily = self.check_against_baseline(user, Peak::DailyReads, daily, limits.daily_read_files(), event);
+        let daily = self.check_against_baseline(
+            user,
+            Peak::DailyReads,
+            daily,
+            limits.daily_read_files(),
+            event,
+        );
         Some(count.or(daily.filter(|_| is_busy(recent)))?.into_match(Rule::MassRead, Warning))
     }
 
@@ -340,8 +353,13 @@ impl Detector {
             return None;
         }
         let count = self.count(Counter::Changes, Subject::User(user), event, files);
-        let count =
-            self.check_against_baseline(user, Peak::Changes, count, self.thresholds.mass_change_files, event)?;
+        let count = self.check_against_baseline(
+            user,
+            Peak::Changes,
+            count,
+            self.thresholds.mass_change_files,
+            event,
+        )?;
         Some(count.into_match(Rule::MassChange, Warning))
     }
 

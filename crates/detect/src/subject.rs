@@ -129,7 +129,9 @@ impl FromStr for Network {
     /// Accepts an address, an address with a port, and the output of `Display`.
     fn from_str(text: &str) -> Result<Self, InvalidText> {
         let text = text.split('/').next().unwrap_or(text);
-        let address = text.parse().or_else(|_| text.parse().map(|socket_address: SocketAddr| socket_address.ip()));
+        let address = text
+            .parse()
+            .or_else(|_| text.parse().map(|socket_address: SocketAddr| socket_address.ip()));
         address.map(Self::of).map_err(|_| InvalidText)
     }
 }

@@ -95,12 +95,14 @@ pub fn announce(
     let instance = instance();
     let id = announcement.cluster.to_string();
     let name = announcement.server_name.iter().map(|name| ("name", name.as_str()));
-    let txt_properties: Vec<(&str, &str)> = [("txtvers", TXT_VERSION), ("id", &id), ("at", &announcement.at)]
-        .into_iter()
-        .chain(name)
-        .collect();
+    let txt_properties: Vec<(&str, &str)> =
+        [("txtvers", TXT_VERSION), ("id", &id), ("at", &announcement.at)]
+            .into_iter()
+            .chain(name)
+            .collect();
     let host = format!("{instance}.local.");
-    let mut service = ServiceInfo::new(SERVICE_TYPE, &instance, &host, "", port, &txt_properties[..])?;
+    let mut service =
+        ServiceInfo::new(SERVICE_TYPE, &instance, &host, "", port, &txt_properties[..])?;
     service = service.enable_addr_auto();
     service.set_interfaces(selected_interfaces);
     daemon.register(service)?;
@@ -123,7 +125,8 @@ pub async fn browse(
         let Some(announcement) = parse(service.get_properties()) else { continue };
         let received = Found { instance, announcement };
         let known = is_known(&received.announcement.cluster);
-        let with_same_known_status = found.iter().filter(|it: &&Found| is_known(&it.announcement.cluster) == known);
+        let with_same_known_status =
+            found.iter().filter(|it: &&Found| is_known(&it.announcement.cluster) == known);
         if with_same_known_status.count() < ANNOUNCEMENTS_MAX && !found.contains(&received) {
             found.push(received);
         }
@@ -170,7 +173,8 @@ mod tests {
     #[test]
     fn malformed_announcements_are_ignored() {
         let id = ClusterId::from_bytes([7; 32]).to_string();
-        let valid_pairs = [("txtvers", "1"), ("id", id.as_str()), ("at", "box.lan:7420"), ("name", "box")];
+        let valid_pairs =
+            [("txtvers", "1"), ("id", id.as_str()), ("at", "box.lan:7420"), ("name", "box")];
         let expected = Announcement {
             cluster: ClusterId::from_bytes([7; 32]),
             at: "box.lan:7420".to_owned(),

@@ -145,7 +145,8 @@ impl Links {
                 (transfer.state() == State::Running, *used)
             };
             let user_links = links.iter().filter(|(_, it)| it.owner.user == user);
-            let Some(oldest) = user_links.min_by_key(|(_, it)| age(it)).map(|(hash, _)| *hash) else {
+            let Some(oldest) = user_links.min_by_key(|(_, it)| age(it)).map(|(hash, _)| *hash)
+            else {
                 break;
             };
             links.remove(&oldest).inspect(|it| it.cancel.cancel());

@@ -39,7 +39,9 @@ pub fn copies(status: &GetStatusResponse) -> Vec<Finding> {
         let (id, missing) = (&node.id, node.missing_chunks - node.lost_chunks);
         let what = match node.quarantined_chunks.min(missing) {
             0 => format!("storage node {id} is missing {missing} chunks"),
-            corrupt => format!("storage node {id} is missing {missing} chunks, {corrupt} of them corrupt"),
+            corrupt => {
+                format!("storage node {id} is missing {missing} chunks, {corrupt} of them corrupt")
+            }
         };
         findings.push(Finding::problem(what, fix));
     }

@@ -136,7 +136,8 @@ pub fn nodes(status: &GetStatusResponse) -> Vec<Finding> {
         findings.push(Finding::problem(what, "fix the storage nodes listed below"));
     }
     for NodeStatus { id, address, fault, reachable, other_log, .. } in &status.nodes {
-        let address_suffix = if address.is_empty() { String::new() } else { format!(" ({address})") };
+        let address_suffix =
+            if address.is_empty() { String::new() } else { format!(" ({address})") };
         if !reachable {
             findings.push(Finding::problem(
                 format!("storage node {id}{address_suffix} is unreachable"),

@@ -216,8 +216,9 @@ impl Joiner<'_> {
                 ..pb::FindSeatRequest::default()
             },
         };
-        let found = self
-            .call_members(async |channel| JoinServiceClient::new(channel).find_seat(find_request.clone()).await);
+        let found = self.call_members(async |channel| {
+            JoinServiceClient::new(channel).find_seat(find_request.clone()).await
+        });
         let lost = found.await?.lost;
         let next = self.next(&lost).ok_or_else(|| {
             // The lost volume was replaced after the descriptor was fetched.
@@ -231,8 +232,9 @@ impl Joiner<'_> {
             token_signature: signature.as_bytes().to_vec().into(),
         };
         self.requested = Some(lost);
-        let joined =
-            self.call_members(async |channel| JoinServiceClient::new(channel).join(request.clone()).await);
+        let joined = self.call_members(async |channel| {
+            JoinServiceClient::new(channel).join(request.clone()).await
+        });
         joined.await?;
         self.follow().await?;
         if self.is_listed() {
@@ -262,8 +264,9 @@ impl Joiner<'_> {
             }
             Newcomer::Member { .. } => return,
         };
-        let announced = self
-            .call_members(async |channel| JoinServiceClient::new(channel).announce(request.clone()).await);
+        let announced = self.call_members(async |channel| {
+            JoinServiceClient::new(channel).announce(request.clone()).await
+        });
         // Members of an earlier release do not implement this RPC.
         if let Err(status) = announced.await {
             tracing::debug!(%status, "the members do not list this server as waiting");

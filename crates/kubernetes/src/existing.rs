@@ -74,7 +74,9 @@ impl Existing {
         let sets = list::<StatefulSet>(client, release, "StatefulSets").await?;
         let authority = sets.iter().find(|set| role_of(&set.metadata) == Some(Role::Authority));
         let mut found = Self {
-            recorded: authority.map(|set| RecordedValues::of(set.annotations())).unwrap_or_default(),
+            recorded: authority
+                .map(|set| RecordedValues::of(set.annotations()))
+                .unwrap_or_default(),
             claims: claims.into_iter().filter_map(Claim::of).collect(),
             pods: pods.into_iter().filter_map(ExistingPod::of).collect(),
             sets: sets.into_iter().map(ExistingStatefulSet::of).collect(),

@@ -355,19 +355,29 @@ impl Release {
     }
 
     /// Fails if the Helm values disable open registration but the cluster has it enabled, or might have.
-    fn check_registration_closed(&self, existing: &Existing, registration: Registration) -> Option<Fault> {
+    fn check_registration_closed(
+        &self,
+        existing: &Existing,
+        registration: Registration,
+    ) -> Option<Fault> {
         self.founding.get(OPEN_REGISTRATION_VALUE).filter(|wanted| wanted.value == "false")?;
         match registration {
             Registration::Open => Some(Fault::RegistrationOpen),
             Registration::Closed => None,
             Registration::Unknown => (existing.is_reinstall()
                 && !existing.recorded.founding.contains_key(OPEN_REGISTRATION_VALUE)
-                && !self.confirmations(existing).covers(&confirmation(OPEN_REGISTRATION_VALUE, "false")))
+                && !self
+                    .confirmations(existing)
+                    .covers(&confirmation(OPEN_REGISTRATION_VALUE, "false")))
             .then_some(Fault::RegistrationUnknown),
         }
     }
 
-    fn changed_bootstrap_values(&self, existing: &Existing, registration: Registration) -> Vec<Fault> {
+    fn changed_bootstrap_values(
+        &self,
+        existing: &Existing,
+        registration: Registration,
+    ) -> Vec<Fault> {
         existing
             .recorded
             .founding
@@ -409,12 +419,15 @@ impl Release {
         let ready = retained.iter().filter(|(pod, ..)| pod.is_ready).count();
         // If the role is already unavailable, an upgrade cannot make it worse.
         let is_available = role.is_available_with(ready, retained.len());
-        let tolerates_one_more =
-            role == Role::Metadata && role.is_available_with(ready.saturating_sub(1), retained.len());
+        let tolerates_one_more = role == Role::Metadata
+            && role.is_available_with(ready.saturating_sub(1), retained.len());
         let blocking_pods = retained.iter().filter(|(pod, set, ordinal)| {
-            let is_replaced_earlier = |(other, other_set, other_ordinal): &&(&ExistingPod, &Set, u32)| {
-                other.is_ready && other_set.is_replaced && (other_set.name != set.name || other_ordinal > ordinal)
-            };
+            let is_replaced_earlier =
+                |(other, other_set, other_ordinal): &&(&ExistingPod, &Set, u32)| {
+                    other.is_ready
+                        && other_set.is_replaced
+                        && (other_set.name != set.name || other_ordinal > ordinal)
+                };
             !pod.is_ready
                 && !self.confirmations(existing).covers(&pod.name)
                 && retained.iter().any(|other| is_replaced_earlier(&other))

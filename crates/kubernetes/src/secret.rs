@@ -90,7 +90,8 @@ fn check_existing(
     existing: &Secret,
 ) -> Result<Ensured, SecretError> {
     let has = |key: &&String| existing.data.as_ref().is_some_and(|data| data.contains_key(*key));
-    let missing: Vec<&str> = required_keys.iter().filter(|key| !has(key)).map(String::as_str).collect();
+    let missing: Vec<&str> =
+        required_keys.iter().filter(|key| !has(key)).map(String::as_str).collect();
     if missing.is_empty() {
         return Ok(Ensured::Kept);
     }

@@ -290,9 +290,12 @@ async fn upgrade_waits_for_unready_pods() {
     assert_eq!(with_unready_pods(&["coffer-storage-0"]).faults(&not_replaced).await, []);
     // Five members tolerate two failures.
     let five_members: Vec<String> = (0..5)
-        .map(|ordinal| format!("coffer-metadata-{ordinal} {}", if ordinal == 0 { "down" } else { "ready" }))
+        .map(|ordinal| {
+            format!("coffer-metadata-{ordinal} {}", if ordinal == 0 { "down" } else { "ready" })
+        })
         .collect();
-    let five_members = Namespace::with(&five_members.iter().map(String::as_str).collect::<Vec<_>>()).with_secret();
+    let five_members =
+        Namespace::with(&five_members.iter().map(String::as_str).collect::<Vec<_>>()).with_secret();
     assert_eq!(five_members.faults(&release(5, 3)).await, []);
 }
 
@@ -343,7 +346,10 @@ async fn confirmation_applies_to_one_upgrade() {
         assert_eq!(namespace.faults(&closed_release).await, []);
         namespace.record(&with_registration("true", &entries));
         list = namespace.suggested_confirmations(&closed_release).await.unwrap();
-        assert_eq!(list, format!("{CONFIRM_CLOSED_REGISTRATION}@{number},coffer-metadata-0@{number}"));
+        assert_eq!(
+            list,
+            format!("{CONFIRM_CLOSED_REGISTRATION}@{number},coffer-metadata-0@{number}")
+        );
     }
 }
 
@@ -370,8 +376,10 @@ async fn registration_is_compared_with_the_running_cluster() {
 async fn reinstall_over_existing_volumes_is_checked() {
     let mut namespace = with_unready_pods(&[]);
     namespace.pods.clear();
-    let (closed, confirmed) =
-        (with_registration("false", &[]), with_registration("false", &[CONFIRM_CLOSED_REGISTRATION]));
+    let (closed, confirmed) = (
+        with_registration("false", &[]),
+        with_registration("false", &[CONFIRM_CLOSED_REGISTRATION]),
+    );
     // An older chart version did not record its values.
     assert_eq!(namespace.faults(&closed).await, [Fault::RegistrationUnknown]);
     assert_eq!(namespace.faults(&confirmed).await, []);
@@ -382,7 +390,10 @@ async fn reinstall_over_existing_volumes_is_checked() {
 
     namespace.record(&with_registration("true", &[CONFIRM_CLOSED_REGISTRATION]));
     namespace.sets.clear();
-    assert_eq!(namespace.suggested_confirmations(&confirmed).await, Some(format!("{CONFIRM_CLOSED_REGISTRATION}@2")));
+    assert_eq!(
+        namespace.suggested_confirmations(&confirmed).await,
+        Some(format!("{CONFIRM_CLOSED_REGISTRATION}@2"))
+    );
     // Without the volumes, the release installs a new cluster.
     namespace.claims.clear();
     assert_eq!(namespace.faults(&closed).await, []);

@@ -188,7 +188,8 @@ impl Opaque {
         let fingerprint = format!("{}\n", self.fingerprint());
         let stored = match std::fs::read_to_string(&file) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                write_atomically(&file, fingerprint.as_bytes(), PRIVATE_FILE).map(|()| fingerprint.clone())
+                write_atomically(&file, fingerprint.as_bytes(), PRIVATE_FILE)
+                    .map(|()| fingerprint.clone())
             }
             read => read,
         };
@@ -278,7 +279,9 @@ mod tests {
         with_trailing_byte.push(0);
         let mut unknown_version = bytes.to_vec();
         unknown_version[8] = 2;
-        for wrong in [&[][..], &bytes[1..], &bytes[..bytes.len() - 1], &with_trailing_byte, &unknown_version] {
+        for wrong in
+            [&[][..], &bytes[1..], &bytes[..bytes.len() - 1], &with_trailing_byte, &unknown_version]
+        {
             assert!(Opaque::parse(wrong, &CLUSTER).is_none());
         }
     }
@@ -288,7 +291,8 @@ mod tests {
     fn volume_rejects_different_setup() {
         let volume = tempfile::tempdir().unwrap();
         let path = Path::new("opaque.setup");
-        let [original, other] = [(); 2].map(|()| Opaque::parse(&new_opaque_setup(), &CLUSTER).unwrap());
+        let [original, other] =
+            [(); 2].map(|()| Opaque::parse(&new_opaque_setup(), &CLUSTER).unwrap());
         for _ in 0..2 {
             original.check_fingerprint(path, volume.path()).unwrap();
         }

@@ -221,11 +221,14 @@ impl<'a> Readers<'a> {
             return Ok(Some(Reader { role, since: 0 }));
         }
         if self.inheritance_starts.is_empty() {
-            let starts = location.levels.iter().map(|level| InheritanceStart::of(tables, &level.inode));
+            let starts =
+                location.levels.iter().map(|level| InheritanceStart::of(tables, &level.inode));
             self.inheritance_starts = starts.collect::<Result<_, _>>()?;
         }
         let mut since = u64::MAX;
-        for (Level { inode, .. }, start) in location.levels.iter().zip(&self.inheritance_starts).rev() {
+        for (Level { inode, .. }, start) in
+            location.levels.iter().zip(&self.inheritance_starts).rev()
+        {
             let is_granted = grants.iter().any(|grant| grant.vault == *inode);
             let listed =
                 if is_granted { listed_since(tables, principal_id, inode, now)? } else { u64::MAX };

@@ -37,15 +37,16 @@ fn spread(nodes: &[&StorageNode], replicas: usize, partitions: usize) -> Vec<Vec
         for _ in 0..replicas {
             // Pick the least loaded node by weight, preferring a zone without a replica.
             let zone_used = |index: usize| row.iter().any(|used| zones[*used] == zones[index]);
-            let best = (0..nodes.len()).filter(|index| !row.contains(index)).min_by(|left, right| {
-                // Compare load/weight by cross-multiplying.
-                let left_load = u128::from(load[*left]) * u128::from(nodes[*right].weight);
-                let right_load = u128::from(load[*right]) * u128::from(nodes[*left].weight);
-                let tie_break = |index: usize| moves::tie_break(partition, index);
-                (zone_used(*left), left_load)
-                    .cmp(&(zone_used(*right), right_load))
-                    .then_with(|| tie_break(*left).cmp(&tie_break(*right)))
-            });
+            let best =
+                (0..nodes.len()).filter(|index| !row.contains(index)).min_by(|left, right| {
+                    // Compare load/weight by cross-multiplying.
+                    let left_load = u128::from(load[*left]) * u128::from(nodes[*right].weight);
+                    let right_load = u128::from(load[*right]) * u128::from(nodes[*left].weight);
+                    let tie_break = |index: usize| moves::tie_break(partition, index);
+                    (zone_used(*left), left_load)
+                        .cmp(&(zone_used(*right), right_load))
+                        .then_with(|| tie_break(*left).cmp(&tie_break(*right)))
+                });
             let Some(best) = best else { break };
             load[best] += 1;
             row.push(best);

@@ -542,8 +542,8 @@ fn previous_version(
     let Some(row) = load(tables, Table::Versions, &version_key(inode, version))? else {
         return Ok(None);
     };
-    let is_visible =
-        reader.since == 0 || records::version_superseded_at(tables, inode, &row)?.at.sequence >= reader.since;
+    let is_visible = reader.since == 0
+        || records::version_superseded_at(tables, inode, &row)?.at.sequence >= reader.since;
     Ok(is_visible.then_some(row))
 }
 
@@ -569,7 +569,8 @@ pub fn versions(
         if versions.len() >= limit {
             return Ok((versions, Some(before)));
         }
-        if reader.since > 0 && records::version_superseded_at(tables, inode, &row)?.at.sequence < reader.since
+        if reader.since > 0
+            && records::version_superseded_at(tables, inode, &row)?.at.sequence < reader.since
         {
             break;
         }

@@ -141,7 +141,9 @@ pub fn judge(
 ) -> CrossCheckResult {
     use Contradiction as C;
     let claimed = &claim.signed.statement;
-    if verifier_statement.unchecked_from.is_some() || verifier_statement.head.timeline != claimed.head.timeline {
+    if verifier_statement.unchecked_from.is_some()
+        || verifier_statement.head.timeline != claimed.head.timeline
+    {
         return CrossCheckResult::Abstains;
     }
     let is_stale =
@@ -168,7 +170,8 @@ pub fn judge(
         _ => return CrossCheckResult::Abstains,
     };
     // A member cannot confirm its own claim, or one based on a snapshot that it supplied.
-    let is_independent = verifier_statement.member != claimed.member && Some(verifier_statement.member) != claimed.unchecked_from;
+    let is_independent = verifier_statement.member != claimed.member
+        && Some(verifier_statement.member) != claimed.unchecked_from;
     match contradiction {
         Some(contradiction) => CrossCheckResult::Contradicts(contradiction),
         None if is_independent => CrossCheckResult::Confirms,

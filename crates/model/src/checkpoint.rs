@@ -37,12 +37,18 @@ impl Checkpoint {
 
     /// Checks a signature on the note's text.
     pub fn verify(&self, key: &PublicKey, signature: &Signature) -> Result<(), BadSignature> {
-        key.verify(Domain::Checkpoint, &self.cluster, self.text_after_prefix().as_bytes(), signature)
+        key.verify(
+            Domain::Checkpoint,
+            &self.cluster,
+            self.text_after_prefix().as_bytes(),
+            signature,
+        )
     }
 
     /// Formats the checkpoint and its signatures as a signed note.
     pub fn note(&self, signatures: &[(PublicKey, Signature)]) -> String {
-        let text = signed_bytes(Domain::Checkpoint, &self.cluster, self.text_after_prefix().as_bytes());
+        let text =
+            signed_bytes(Domain::Checkpoint, &self.cluster, self.text_after_prefix().as_bytes());
         let lines = signatures.iter().map(|(key, signature)| {
             let signature = [&self.key_id(key)[..], signature.as_bytes()].concat();
             format!("\u{2014} {} {}\n", self.origin(), STANDARD.encode(signature))

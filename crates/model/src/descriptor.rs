@@ -380,16 +380,21 @@ impl Descriptor {
         }
         let is_duplicate = |index: usize| {
             let member = &self.members[index];
-            self.members[..index].iter().any(|it| it.id == member.id || it.address == member.address)
+            self.members[..index]
+                .iter()
+                .any(|it| it.id == member.id || it.address == member.address)
         };
         if (0..self.members.len()).any(is_duplicate) {
             return Err("two members have the same ID or address");
         }
-        let is_duplicate = |index: usize| self.nodes[..index].iter().any(|it| it.id == self.nodes[index].id);
+        let is_duplicate =
+            |index: usize| self.nodes[..index].iter().any(|it| it.id == self.nodes[index].id);
         if (0..self.nodes.len()).any(is_duplicate) {
             return Err("two storage nodes have the same ID");
         }
-        let key_changed = |current_key: Option<PublicKey>, key| current_key.is_some_and(|current_key| current_key != key);
+        let key_changed = |current_key: Option<PublicKey>, key| {
+            current_key.is_some_and(|current_key| current_key != key)
+        };
         if previous.members.iter().any(|it| key_changed(self.member_key(it.id), it.key))
             || previous.nodes.iter().any(|it| key_changed(self.node_key(it.id), it.key))
         {

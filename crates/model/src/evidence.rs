@@ -96,7 +96,9 @@ impl Evidence {
         for CheckReply { verdicts, signed, .. } in &self.replies {
             match verdicts.get(index).map(|verdict| judge(claim, signed, verdict, None)) {
                 Some(CrossCheckResult::Confirms) => _ = confirming.insert(signed.member),
-                Some(CrossCheckResult::Contradicts(kind)) => _ = contradicting.insert(signed.member, kind),
+                Some(CrossCheckResult::Contradicts(kind)) => {
+                    _ = contradicting.insert(signed.member, kind)
+                }
                 Some(CrossCheckResult::Abstains) | None => {}
             }
         }

@@ -56,10 +56,7 @@ pub enum SystemOp {
         readings: Vec<ClockReading>,
     },
     /// A storage node's address and capacity: a signed [`crate::log::NodeReport`].
-    NodeReport {
-        report: Vec<u8>,
-        signature: Signature,
-    },
+    NodeReport { report: Vec<u8>, signature: Signature },
     /// Activates a state machine version that all members support. The variants below have no effect before version 2
     /// is active.
     CoreVersion {
@@ -77,19 +74,11 @@ pub enum SystemOp {
         layout: Vec<u8>,
     },
     /// A storage node's signed [`crate::share::ShareProof`] that it holds all its assigned chunks.
-    ShareProof {
-        proof: Vec<u8>,
-        signature: Signature,
-    },
+    ShareProof { proof: Vec<u8>, signature: Signature },
     /// An administrator's order: the signed bytes of an [`crate::order::Order`].
-    Order {
-        order: Vec<u8>,
-        signatures: Vec<(crate::signing::PublicKey, Signature)>,
-    },
+    Order { order: Vec<u8>, signatures: Vec<(crate::signing::PublicKey, Signature)> },
     /// One step of permanently removing an inode whose retention period has expired.
-    Purge {
-        inode: crate::id::InodeId,
-    },
+    Purge { inode: crate::id::InodeId },
     /// One step of the migration that adds names removed before core version 5 to the history.
     TakeOver,
     /// Removes parts of an inode's history, as far as a retention rule or a purge request allows. This variant and all
@@ -100,9 +89,7 @@ pub enum SystemOp {
         records: Vec<HistoryRecord>,
     },
     /// One step of removing the manifest pages and chunk rows that only pruned versions used.
-    Collect {
-        inode: crate::id::InodeId,
-    },
+    Collect { inode: crate::id::InodeId },
     /// Removes a purge request whose hold has passed.
     FinishPurge {
         /// The root of the home.

@@ -283,7 +283,8 @@ impl<P: Pages> PageWriter<'_, P> {
         if !slots_to_keep.is_multiple_of(child_span)
             && let Some(child) = children.get(partial_child_index).copied()
         {
-            children[partial_child_index] = self.truncate_subtree(child, level - 1, slots_to_keep % child_span)?;
+            children[partial_child_index] =
+                self.truncate_subtree(child, level - 1, slots_to_keep % child_span)?;
         }
         Ok(self.interior(children))
     }
@@ -313,13 +314,18 @@ impl<P: Pages> PageWriter<'_, P> {
         while let Some((slot, _)) = rest.first() {
             let position = (slot - start) / child_span;
             let end = start + (position + 1) * child_span;
-            let (child_changes, remaining_changes) = rest.split_at(rest.partition_point(|(slot, _)| *slot < end));
+            let (child_changes, remaining_changes) =
+                rest.split_at(rest.partition_point(|(slot, _)| *slot < end));
             let child_index = index(position);
             if children.len() <= child_index {
                 children.resize(child_index + 1, None);
             }
-            children[child_index] =
-                self.put(children[child_index], level - 1, start + position * child_span, child_changes)?;
+            children[child_index] = self.put(
+                children[child_index],
+                level - 1,
+                start + position * child_span,
+                child_changes,
+            )?;
             rest = remaining_changes;
         }
         Ok(self.interior(children))
@@ -382,7 +388,15 @@ fn read_subtree(
         Page::Interior(children) if level > 1 => {
             let child_span = slots_per_page(level - 1);
             for (child, position) in children.into_iter().zip(0u64..) {
-                read_subtree(visit, child, level - 1, start + position * child_span, from, to, found)?;
+                read_subtree(
+                    visit,
+                    child,
+                    level - 1,
+                    start + position * child_span,
+                    from,
+                    to,
+                    found,
+                )?;
             }
         }
         _ => return Err(ManifestError::Misplaced(hash)),

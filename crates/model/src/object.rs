@@ -125,7 +125,8 @@ impl EntryLeaf {
 
 /// Splits a wrap into the key's generation and ciphertext. Generation 1 has no prefix.
 pub fn key_in_wrap(wrap: &[u8]) -> (u32, &[u8]) {
-    let has_generation_prefix = WRAP_BYTES.iter().any(|bytes| wrap.len() == bytes + GENERATION_PREFIX_BYTES);
+    let has_generation_prefix =
+        WRAP_BYTES.iter().any(|bytes| wrap.len() == bytes + GENERATION_PREFIX_BYTES);
     match wrap.split_first_chunk::<GENERATION_PREFIX_BYTES>() {
         Some((number, sealed)) if has_generation_prefix => (u32::from_le_bytes(*number), sealed),
         _ => (1, wrap),
@@ -205,7 +206,8 @@ pub struct VaultLeaf {
 
 impl VaultLeaf {
     pub fn role_of(&self, principal: PrincipalId) -> Option<Role> {
-        let index = self.members.binary_search_by_key(&principal, |member| member.principal).ok()?;
+        let index =
+            self.members.binary_search_by_key(&principal, |member| member.principal).ok()?;
         self.members.get(index).map(|member| member.role)
     }
 }

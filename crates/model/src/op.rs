@@ -175,9 +175,7 @@ pub enum Op {
         consent: Signature,
     },
     /// Records a download of a published item, once per user. Since core version 7.
-    CountDownload {
-        inode: InodeId,
-    },
+    CountDownload { inode: InodeId },
     /// Revokes one member without the vault's key: a member leaves a group, or a group's administrator revokes access to a
     /// restricted part of its home. The next writer rotates the key. Since core version 8.
     Revoke {
@@ -192,14 +190,9 @@ pub enum Op {
         rule: Option<RetentionRule>,
     },
     /// Schedules the existing history for removal once the purge hold has passed. Signed by the identity.
-    RequestPurge {
-        target: PurgeTarget,
-        parts: PurgeParts,
-    },
+    RequestPurge { target: PurgeTarget, parts: PurgeParts },
     /// Cancels all purge requests for a target.
-    CancelPurge {
-        target: PurgeTarget,
-    },
+    CancelPurge { target: PurgeTarget },
 }
 
 /// The bytes that a new identity signs as proof of possession.

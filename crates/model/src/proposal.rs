@@ -65,7 +65,10 @@ pub struct Proposal {
 pub enum Proposed {
     Descriptor(Box<Descriptor>),
     /// The next order, and the unverified name of the user it refers to.
-    Order { order: Order, user: Option<UserName> },
+    Order {
+        order: Order,
+        user: Option<UserName>,
+    },
 }
 
 /// The current cluster state, against which a proposal is validated.

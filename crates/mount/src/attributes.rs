@@ -135,7 +135,11 @@ impl Vfs {
         Ok(())
     }
 
-    pub(crate) async fn setattr(&self, number: u64, changes: SetAttr) -> Result<(Duration, FileAttr)> {
+    pub(crate) async fn setattr(
+        &self,
+        number: u64,
+        changes: SetAttr,
+    ) -> Result<(Duration, FileAttr)> {
         let inode = self.inodes.get(number)?;
         self.check_writable(&inode)?;
         if changes.size.is_some_and(|size| size > LENGTH_MAX) {
@@ -153,7 +157,8 @@ impl Vfs {
             self.change(&inode, changes.size, change).await?;
         }
         let mut state = inode.state();
-        (state.atime_ns, state.ctime_ns) = (changes.atime.map_or(state.atime_ns, requested_ns), now_ns());
+        (state.atime_ns, state.ctime_ns) =
+            (changes.atime.map_or(state.atime_ns, requested_ns), now_ns());
         drop(state);
         Ok((cache_time_left(&inode), self.attr(&inode)))
     }

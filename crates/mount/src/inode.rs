@@ -240,7 +240,8 @@ impl Inodes {
             }
         };
         let is_new = existing.is_none();
-        let inode = existing.unwrap_or_else(|| Arc::new(Inode::new(number, past, info, requested_at)));
+        let inode =
+            existing.unwrap_or_else(|| Arc::new(Inode::new(number, past, info, requested_at)));
         if is_counted {
             inode.state().lookups += 1;
             table.inodes.insert(number, Arc::clone(&inode));

@@ -99,7 +99,11 @@ impl Vfs {
             *directory = self.start_listing(&inode).await?;
         }
         loop {
-            while directory.entries.pop_front_if(|(entry_offset, _)| *entry_offset <= offset).is_some() {}
+            while directory
+                .entries
+                .pop_front_if(|(entry_offset, _)| *entry_offset <= offset)
+                .is_some()
+            {}
             directory.dropped = Some(offset);
             if !directory.entries.is_empty() || directory.reader.is_none() {
                 break;

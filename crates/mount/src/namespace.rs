@@ -213,7 +213,8 @@ impl Vfs {
         let (vacancy, path) = self.vacancy(&parent, name).await?;
         let (owner, has_setgid) = self.new_owner(&parent, caller);
         let mode = if has_setgid { mode | S_ISGID } else { mode };
-        let (mut info, child_vacancy) = self.session.create_directory(vacancy, mode, now_ns()).await?;
+        let (mut info, child_vacancy) =
+            self.session.create_directory(vacancy, mode, now_ns()).await?;
         parent.entries_changed();
         if owner.is_some() {
             self.session

@@ -26,8 +26,7 @@ fn select_addresses(
     };
     let mut eligible: Vec<&Interface> = interfaces.iter().filter(is_eligible).collect();
     // Tunnels and container bridges are reachable by few peers, so they go last.
-    eligible
-        .sort_by_key(|interface| (interface.kind != InterfaceKind::Network, interface.address));
+    eligible.sort_by_key(|interface| (interface.kind != InterfaceKind::Network, interface.address));
     let address = |it: &Interface| SocketAddr::new(it.address, listen.port()).to_string();
     eligible.into_iter().take(ADDRESSES_PER_PEER).map(address).collect()
 }

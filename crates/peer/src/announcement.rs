@@ -70,7 +70,8 @@ async fn build_announcement(session: &Session) -> Option<(Announcement, Reach)> 
     let (server, server_name) = session.gateway();
     // Resolve the name only to check that it is on this network; receivers resolve it themselves.
     let address = lookup_host(&server).await.ok()?.next()?;
-    let source_address = source_address_for(address).filter(|_| is_private_network(address.ip()))?;
+    let source_address =
+        source_address_for(address).filter(|_| is_private_network(address.ip()))?;
     let containers = interfaces().into_iter().filter(|it| it.kind == InterfaceKind::Containers);
     let reach = containers.map(|it| it.address).chain([source_address]).collect();
     let announcement = Announcement { cluster: session.cluster(), at: server, server_name };

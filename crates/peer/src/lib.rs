@@ -166,7 +166,8 @@ pub async fn run(
     tasks.spawn("cache", tidy(Arc::clone(&cache), options.cache_bytes, state, tasks.clone()));
     tasks.spawn("served sessions", watch_sessions(session.clone(), sessions, tasks.clone()));
     let lent = lending.run(session.clone(), &tasks);
-    let heartbeat = Heartbeat { session, options, certificate, address, clock, cache: cache_state, lent };
+    let heartbeat =
+        Heartbeat { session, options, certificate, address, clock, cache: cache_state, lent };
     ready(Ready { address });
     let result = tokio::select! {
         result = heartbeat.run(tasks.clone()) => result.map_err(PeerError::from),

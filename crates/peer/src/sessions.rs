@@ -28,7 +28,11 @@ impl MemberKeys for DescriptorKeys {
 }
 
 /// Checks the callers' sessions until shutdown.
-pub(crate) async fn watch_sessions(session: Session, caller_sessions: Arc<Sessions>, shutdown: Shutdown) {
+pub(crate) async fn watch_sessions(
+    session: Session,
+    caller_sessions: Arc<Sessions>,
+    shutdown: Shutdown,
+) {
     let mut last_refresh = Instant::now();
     loop {
         if last_refresh.elapsed() >= DESCRIPTOR_REFRESH_INTERVAL {

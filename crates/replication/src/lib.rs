@@ -193,7 +193,7 @@ impl Replicator<'_> {
                         if corrupt > 0 {
                             node.note_broken();
                             let node = node.id;
-                            tracing::warn!(%node, corrupt, "storage node returned a corrupt chunk");
+                            tracing::warn!(%node, wrong = corrupt, "storage node returned a corrupt chunk");
                         }
                     }
                     Err(failure) => failures.push(failure),
@@ -268,7 +268,10 @@ impl Replicator<'_> {
         Ok(pb::RenewReceiptsResponse { unknown: unknown.collect(), stored: stored(ids, collector) })
     }
 
-    fn new_receipt_collector<'a>(&self, ids: impl IntoIterator<Item = &'a ChunkId>) -> ReceiptCollector {
+    fn new_receipt_collector<'a>(
+        &self,
+        ids: impl IntoIterator<Item = &'a ChunkId>,
+    ) -> ReceiptCollector {
         let holder_counts = ids.into_iter().map(|id| self.view.places(id).count());
         ReceiptCollector::new(holder_counts, REPLICAS_DURABLE)
     }

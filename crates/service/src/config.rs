@@ -173,7 +173,8 @@ fn parse_in<T>(
     let mut table: Table = text.parse().map_err(|error: toml::de::Error| ConfigError::Syntax {
         reason: error.to_string().trim_end().to_owned(),
     })?;
-    let mut context = ReadContext { folder: base_dir.map(Path::to_owned), ..ReadContext::default() };
+    let mut context =
+        ReadContext { folder: base_dir.map(Path::to_owned), ..ReadContext::default() };
     let prefix = format!("{env_prefix}{LEVEL_SEPARATOR}");
     // Sorted, so that errors are always reported in the same order.
     let variables: BTreeMap<_, _> =
@@ -358,20 +359,26 @@ impl<'t> Reader<'t> {
 
     /// An optional integer in `range`.
     pub fn u64_in(&self, key: &str, range: RangeInclusive<u64>, default: u64) -> u64 {
-        self.optional(key, &describe_number_range(&range), |found| found.number().filter(|n| range.contains(n)))
-            .unwrap_or(default)
+        self.optional(key, &describe_number_range(&range), |found| {
+            found.number().filter(|n| range.contains(n))
+        })
+        .unwrap_or(default)
     }
 
     /// A required integer in `range`.
     pub fn required_u64_in(&self, key: &str, range: RangeInclusive<u64>) -> u64 {
-        self.required(key, &describe_number_range(&range), |found| found.number().filter(|n| range.contains(n)))
-            .unwrap_or(*range.start())
+        self.required(key, &describe_number_range(&range), |found| {
+            found.number().filter(|n| range.contains(n))
+        })
+        .unwrap_or(*range.start())
     }
 
     /// A size: an integer number of bytes, or a string that [`units::size`] accepts.
     pub fn bytes_size(&self, key: &str, range: RangeInclusive<u64>, default: u64) -> u64 {
-        self.optional(key, &describe_size_range(&range), |found| found.bytes().filter(|n| range.contains(n)))
-            .unwrap_or(default)
+        self.optional(key, &describe_size_range(&range), |found| {
+            found.bytes().filter(|n| range.contains(n))
+        })
+        .unwrap_or(default)
     }
 
     /// A duration: an integer number of milliseconds, or a string that [`units::duration`] accepts.
@@ -536,9 +543,18 @@ impl<'t> Reader<'t> {
     fn unknown_keys(&self, key: &str, value: &Value) -> Vec<String> {
         let full_key_name = self.full_key(key);
         let child_prefix = format!("{full_key_name}.");
-        let overridden_keys: Vec<_> =
-            self.context.variables.keys().filter(|overridden_keys| overridden_keys.starts_with(&child_prefix)).cloned().collect();
-        if value.is_table() && !overridden_keys.is_empty() { overridden_keys } else { vec![full_key_name] }
+        let overridden_keys: Vec<_> = self
+            .context
+            .variables
+            .keys()
+            .filter(|overridden_keys| overridden_keys.starts_with(&child_prefix))
+            .cloned()
+            .collect();
+        if value.is_table() && !overridden_keys.is_empty() {
+            overridden_keys
+        } else {
+            vec![full_key_name]
+        }
     }
 
     fn full_key(&self, key: &str) -> String {

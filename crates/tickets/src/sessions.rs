@@ -138,7 +138,12 @@ impl Sessions {
     }
 
     /// Records a call, and returns whether the session has a valid confirmation.
-    fn record_call(&self, proof: &SessionProof, expires_ms: u64, now: Instant) -> Result<bool, Refusal> {
+    fn record_call(
+        &self,
+        proof: &SessionProof,
+        expires_ms: u64,
+        now: Instant,
+    ) -> Result<bool, Refusal> {
         let key = Key(*proof.key.as_bytes());
         let mut state = self.state();
         if let Some(known) = state.known.get_mut(&key) {
@@ -178,7 +183,8 @@ impl Sessions {
         let from = state.asked.map_or(Bound::Unbounded, Bound::Excluded);
         let named = |(key, known): (&Key, &SessionState)| (*key, known.certificate);
         let open = |(_, known): &(&Key, &SessionState)| !known.has_ended;
-        let unchecked = state.known.iter().filter(open).filter(|(_, known)| known.checked_at.is_none());
+        let unchecked =
+            state.known.iter().filter(open).filter(|(_, known)| known.checked_at.is_none());
         let mut batch: Vec<(Key, CertificateHash)> =
             unchecked.take(SESSIONS_PER_FEED).map(named).collect();
         let round_robin = state.known.range((from, Bound::Unbounded)).filter(open);
@@ -263,7 +269,11 @@ mod tests {
         let (query, _) = sessions.next_query(now);
         sessions.learn(&query, &[], &[wire::VoidTickets { session: 0, until_ms: 1000 }], now);
         assert_eq!(served(&sessions, &proof(1, b"c"), now), Err(Refusal::Void));
-        assert_eq!(sessions.record_call(&proof(1, b"c"), 1001, now), Ok(true), "one that was given since");
+        assert_eq!(
+            sessions.record_call(&proof(1, b"c"), 1001, now),
+            Ok(true),
+            "one that was given since"
+        );
     }
 
     /// A revoked ticket is rejected even by a node that has not seen the session. If no member responds, the first call
@@ -275,7 +285,12 @@ mod tests {
         let member = tokio::spawn(async move {
             member_sessions.wanted().await;
             let ((query, _), now) = (member_sessions.next_query(Instant::now()), Instant::now());
-            member_sessions.learn(&query, &[], &[wire::VoidTickets { session: 0, until_ms: 1000 }], now);
+            member_sessions.learn(
+                &query,
+                &[],
+                &[wire::VoidTickets { session: 0, until_ms: 1000 }],
+                now,
+            );
         });
         assert_eq!(sessions.serve(&proof(1, b"c"), 1000).await, Err(Refusal::Void));
         member.await.unwrap();

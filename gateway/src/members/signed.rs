@@ -44,7 +44,8 @@ impl Members {
         let reply = match member.filter(|_| method == Method::Check) {
             Some(member_id) => {
                 let connections = self.connections();
-                let connection = connections.iter().find(|connection| connection.id == Some(member_id));
+                let connection =
+                    connections.iter().find(|connection| connection.id == Some(member_id));
                 let reply = match connection {
                     Some(connection) => {
                         catch_decode_panic(call(connection.channel.clone())).await.ok()
@@ -70,9 +71,8 @@ fn object_of(method: Method, message: Bytes) -> Option<String> {
         Method::List => {
             decode_message(message).map(|list: pb::ListRequest| format_audit_id(&list.directory))
         }
-        Method::ListVersions => {
-            decode_message(message).map(|list: pb::ListVersionsRequest| format_audit_id(&list.inode))
-        }
+        Method::ListVersions => decode_message(message)
+            .map(|list: pb::ListVersionsRequest| format_audit_id(&list.inode)),
         Method::Submit | Method::Check => return None,
     };
     Some(object.unwrap_or_default())

@@ -140,8 +140,12 @@ impl Detection {
         let path = self.folder.join(file_name(scope));
         let temporary_path = path.with_extension("unfinished");
         let mut options = OpenOptions::new();
-        let mut file =
-            options.create(true).write(true).truncate(true).mode(PRIVATE_FILE).open(&temporary_path)?;
+        let mut file = options
+            .create(true)
+            .write(true)
+            .truncate(true)
+            .mode(PRIVATE_FILE)
+            .open(&temporary_path)?;
         // A record that changes meanwhile moves to the end, so this continues until a page reaches the latest change.
         let (mut position, mut lines) = (0, Vec::new());
         loop {

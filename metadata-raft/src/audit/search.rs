@@ -73,7 +73,10 @@ impl Cursor {
             let length = u64::try_from(reader.read_until(b'\n', &mut line)?).unwrap_or(0);
             self.scanned += length;
             if line.pop() == Some(b'\n') {
-                let Ok(text) = String::from_utf8(line) else { continue };
+                let Ok(text) = String::from_utf8(line) else {
+                    self.position.offset += length;
+                    continue;
+                };
                 let time_ms = serde_json::from_str(&text).map_or(0, |Timed { time_ms }| time_ms);
                 self.next = Some((time_ms, text, length));
                 return Ok(());

@@ -56,6 +56,18 @@ fn read(folder: &Path, series: &[Series], since_ms: u64, lines_max: usize) -> Ve
     }
 }
 
+#[test]
+fn paging_continues_after_a_line_that_is_not_utf8() {
+    let dir = tempfile::tempdir().unwrap();
+    open(dir.path()).append(&batch(Series::Changes, 1, [100, 200, 300]), &gateway(400), 400);
+    let path = list_files(dir.path(), Series::Changes).unwrap().remove(0).path;
+    std::fs::write(&path, [b"\xff damaged\n", &std::fs::read(&path).unwrap()[..]].concat())
+        .unwrap();
+    let lines = read(dir.path(), &[Series::Changes], 0, 1);
+    let times = lines.iter().filter(|line| line["action"] == "remove").map(|line| &line["time_ms"]);
+    assert_eq!(times.collect::<Vec<_>>(), [100, 200, 300]);
+}
+
 /// Each line is stored once, with its sender and number, however often it is sent.
 #[test]
 fn lines_are_deduplicated_and_merged_by_time() {

@@ -35,13 +35,16 @@ pub(super) fn show(metrics: &Metrics, detection: &Arc<Detection>) -> Result<(), 
     });
     let help = "Findings with an event in the last ten minutes, excluding expected ones";
     metrics.gauges("coffer_findings_active", help, LABELS, active)?;
-    let time = collector(|it| assessment_samples(it, |last| Sample::single(number(last.time_ms / 1000))));
+    let time =
+        collector(|it| assessment_samples(it, |last| Sample::single(number(last.time_ms / 1000))));
     metrics.gauges("coffer_assess_timestamp_seconds", "Time of the last assessment", &[], time)?;
     let help = "False alarms per 100 users and week in the last assessment, on generated traffic";
-    let rate = collector(|it| assessment_samples(it, |last| Sample::single(last.false_alarm_rate.value)));
+    let rate =
+        collector(|it| assessment_samples(it, |last| Sample::single(last.false_alarm_rate.value)));
     metrics.gauges("coffer_assess_false_alarms", help, &[], rate)?;
     let help = "Lower end of the 95% confidence interval of coffer_assess_false_alarms";
-    let low = collector(|it| assessment_samples(it, |last| Sample::single(last.false_alarm_rate.low)));
+    let low =
+        collector(|it| assessment_samples(it, |last| Sample::single(last.false_alarm_rate.low)));
     metrics.gauges("coffer_assess_false_alarms_low", help, &[], low)?;
     let found = collector(|detection| {
         assessment_samples(detection, |last| {

@@ -65,7 +65,8 @@ impl ClusterService for Cluster {
             Ok(confirmed) => confirmed.into_view().0,
             Err(_) => self.reads.local(),
         };
-        let (known_number, group) = (request.get_ref().known_number, Arc::clone(&self.context.group));
+        let (known_number, group) =
+            (request.get_ref().known_number, Arc::clone(&self.context.group));
         reading(move || descriptors(&view, &group.records, known_number).map_err(store_failed))
             .await
             .map(Response::new)

@@ -335,7 +335,8 @@ impl Join {
         let valid = self.cosigner.validate(replacement, view).await?;
         self.cosigner.check_downtime(&valid)?;
         let own_signature = self.cosigner.sign(replacement);
-        let mut signatures = vec![replacement.token, (context.group.identity.public_key(), own_signature)];
+        let mut signatures =
+            vec![replacement.token, (context.group.identity.public_key(), own_signature)];
         let mut requests = JoinSet::new();
         for member in &valid.previous.members {
             let is_lost = ServerId::lost(&valid.replaced) == ServerId::Member(member.id);

@@ -220,7 +220,8 @@ impl Presence {
             PeerInfo { free_bytes: known.info.free_bytes, ..info.clone() } != known.info
         });
         let since_ms = same_instance.map_or(now_ms, |same_instance| same_instance.since_ms);
-        let knows_files = files.is_some() || same_instance.is_some_and(|same_instance| same_instance.knows_files);
+        let knows_files =
+            files.is_some() || same_instance.is_some_and(|same_instance| same_instance.knows_files);
         if files.is_some() || same_instance.is_none() {
             state.forget_files(&session);
             state.add_files(session, files.unwrap_or_default());

@@ -251,7 +251,8 @@ impl MemberService for Internal {
         let (logged, other_log) = reading(move || {
             let view = &confirmed.view;
             // Ignore the log mark of a node that has not learnt of the latest recovery: it will discard the mark.
-            let is_of_timeline = known_descriptor >= recovery::timeline(view).map_err(store_failed)?;
+            let is_of_timeline =
+                known_descriptor >= recovery::timeline(view).map_err(store_failed)?;
             let other_log = match &mark.filter(|_| is_of_timeline) {
                 Some(mark) => compare(view, mark).map_err(tree_failed)? != Comparison::Same,
                 None => false,

@@ -106,7 +106,10 @@ impl Header {
     }
 
     /// Decodes the first message of a stream and checks its cluster ID.
-    pub(crate) fn decode(message: &[u8], expected_cluster: &ClusterId) -> Result<Self, SnapshotError> {
+    pub(crate) fn decode(
+        message: &[u8],
+        expected_cluster: &ClusterId,
+    ) -> Result<Self, SnapshotError> {
         let Part::Header { cluster, vote, last, membership } = decode_part(message)? else {
             return Err(SnapshotError::Damaged("missing header"));
         };

@@ -638,7 +638,9 @@ impl Store {
     fn guarded(&self, write: impl FnOnce() -> Result<(), Failure>) -> Result<(), StoreError> {
         #[cfg(test)]
         let written = match *self.fault.lock() {
-            Some(WriteFault::FailsBeforeWrite) => Err(Failure::of_disk("no space left on the device")),
+            Some(WriteFault::FailsBeforeWrite) => {
+                Err(Failure::of_disk("no space left on the device"))
+            }
             Some(WriteFault::FailsAfterWrite) => {
                 write().and_then(|()| Err(Failure::of_disk("input/output error")))
             }

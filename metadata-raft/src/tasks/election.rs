@@ -203,11 +203,14 @@ async fn campaign_after_rejecting(context: &MemberContext, candidate: MemberId) 
     // candidate has lost contact.
     let earliest = Instant::now() + leadership.heartbeat;
     sleep_until(
-        last_heartbeat.map_or(earliest, |last_heartbeat| earliest.max(last_heartbeat + leadership.lease)),
+        last_heartbeat
+            .map_or(earliest, |last_heartbeat| earliest.max(last_heartbeat + leadership.lease)),
     )
     .await;
     let mut current_vote = vote();
-    let has_another = current_vote != initial_vote && !is_for(&current_vote, me) && !is_for(&current_vote, candidate);
+    let has_another = current_vote != initial_vote
+        && !is_for(&current_vote, me)
+        && !is_for(&current_vote, candidate);
     if has_another || leadership.heartbeats.last() != last_heartbeat || leadership.is_mine() {
         return;
     }

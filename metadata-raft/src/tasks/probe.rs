@@ -185,7 +185,11 @@ impl Prober {
     }
 
     /// Whether the responder's log matches this member's; `None` if the store cannot be read.
-    async fn is_same(&self, own_mark: Option<&pb::LogMark>, answer: &pb::GreetResponse) -> Option<bool> {
+    async fn is_same(
+        &self,
+        own_mark: Option<&pb::LogMark>,
+        answer: &pb::GreetResponse,
+    ) -> Option<bool> {
         if answer.other_log {
             return Some(false);
         }
@@ -193,7 +197,9 @@ impl Prober {
             // An empty log is a prefix of any log. Older releases send no mark either.
             (None, _) | (_, None) => Some(true),
             // The responder's log is at least as long, and it has verified our mark.
-            (Some(own_mark), Some(their_mark)) if their_mark.sequence >= own_mark.sequence => Some(true),
+            (Some(own_mark), Some(their_mark)) if their_mark.sequence >= own_mark.sequence => {
+                Some(true)
+            }
             (Some(_), Some(their_mark)) => {
                 Some(self.compare(their_mark.clone()).await.ok()? != Comparison::Other)
             }

@@ -85,7 +85,9 @@ impl DiskSpace {
         let step = (self.volume_bytes / CAPACITY_STEPS).max(1);
         let usable = usable - usable % step;
         match last_reported {
-            Some(last_reported) if usable >= last_reported && usable - last_reported < 2 * step => last_reported,
+            Some(last_reported) if usable >= last_reported && usable - last_reported < 2 * step => {
+                last_reported
+            }
             _ => usable,
         }
     }
@@ -169,11 +171,17 @@ mod tests {
         let half = volume(6400 * MIB, segment).reported_capacity(6400 * MIB, segment, Some(empty));
         assert_eq!(half, empty);
         // Other processes use space: the capacity drops at once and recovers with hysteresis.
-        let reduced = volume(6250 * MIB, segment).reported_capacity(6400 * MIB, segment, Some(empty));
+        let reduced =
+            volume(6250 * MIB, segment).reported_capacity(6400 * MIB, segment, Some(empty));
         assert!(reduced < empty);
-        let recovered = volume(6400 * MIB, segment).reported_capacity(6400 * MIB, segment, Some(reduced));
-        assert!(recovered == reduced || recovered >= reduced + 2 * step, "{recovered} after {reduced}");
-        let grown = volume(9000 * MIB, segment).reported_capacity(6400 * MIB, segment, Some(reduced));
+        let recovered =
+            volume(6400 * MIB, segment).reported_capacity(6400 * MIB, segment, Some(reduced));
+        assert!(
+            recovered == reduced || recovered >= reduced + 2 * step,
+            "{recovered} after {reduced}"
+        );
+        let grown =
+            volume(9000 * MIB, segment).reported_capacity(6400 * MIB, segment, Some(reduced));
         assert!(grown > reduced + 2 * step);
     }
 }

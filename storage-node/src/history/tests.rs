@@ -16,7 +16,13 @@ fn only_diverged_log_is_flagged() {
         ("the first answer, of a former release", None, None, false, MarkStatus::Nothing),
         ("a former release", Some(node_mark), None, false, MarkStatus::Nothing),
         ("nothing new", Some(node_mark), Some(node_mark), false, MarkStatus::Confirms(node_mark)),
-        ("a longer log", Some(node_mark), Some(mark(30, 2)), false, MarkStatus::Confirms(mark(30, 2))),
+        (
+            "a longer log",
+            Some(node_mark),
+            Some(mark(30, 2)),
+            false,
+            MarkStatus::Confirms(mark(30, 2)),
+        ),
         ("a member that is behind", Some(node_mark), Some(mark(19, 3)), false, MarkStatus::Nothing),
         (
             "one that is behind, and says so",

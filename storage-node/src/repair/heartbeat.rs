@@ -105,8 +105,10 @@ impl<D: Disk> RepairWorker<D> {
         let missing = store.index().count_missing(REPORTED_COUNT_MAX);
         let surplus = store.index().count_surplus(REPORTED_COUNT_MAX);
         let grace_period = GracePeriod::now(config.keep_purged, cluster, self.parts.node, store);
-        let (surplus_bytes, surplus_held_until_ms) =
-            store.index().measure_surplus(surplus, |chunk| grace_period.ms_of(chunk)).unwrap_or_default();
+        let (surplus_bytes, surplus_held_until_ms) = store
+            .index()
+            .measure_surplus(surplus, |chunk| grace_period.ms_of(chunk))
+            .unwrap_or_default();
         // Keep entries whose lookup fails; the next report checks again.
         self.lost.retain(|chunk| store.index().is_missing(chunk).unwrap_or(true));
         let others = self.siblings.keys().copied().filter(|other| *other != self.parts.node);
@@ -176,7 +178,8 @@ impl<D: Disk> RepairWorker<D> {
                 async move {
                     let response = member.report_node(request).await;
                     response.map(tonic::Response::into_inner).inspect_err(|error| {
-                        newer_number.fetch_max(newer_report_number(error).unwrap_or(0), Ordering::Relaxed);
+                        newer_number
+                            .fetch_max(newer_report_number(error).unwrap_or(0), Ordering::Relaxed);
                         restored_descriptor.fetch_min(
                             number_in(error, Reason::Restored).unwrap_or(u64::MAX),
                             Ordering::Relaxed,

@@ -118,8 +118,7 @@ const ONE_RECORD_PER_SECOND: Pace = Pace { pass: Duration::ZERO, bytes_per_secon
 async fn scrub(store: &Store<Platter>, bytes: u64) -> i64 {
     let metrics = Metrics::new("storage", [], []).unwrap();
     let meters = Meters::new(&metrics).unwrap();
-    let ([read, alias_counter], position) =
-        (meters.read.clone(), meters.position_percent.clone());
+    let ([read, alias_counter], position) = (meters.read.clone(), meters.position_percent.clone());
     let shutdown = Shutdown::new();
     let scrubber = Scrubber::new(store.clone(), ONE_RECORD_PER_SECOND, meters).unwrap();
     let task = tokio::spawn(scrubber.run(clock(), shutdown.child()));
@@ -130,7 +129,11 @@ async fn scrub(store: &Store<Platter>, bytes: u64) -> i64 {
     }
     assert_eq!(read.get(), bytes, "no faster than it may be");
     assert_eq!(alias_counter.get(), bytes);
-    assert!(begin.elapsed() >= Duration::from_secs(bytes / RECORD_BYTES - 1), "{:?}", begin.elapsed());
+    assert!(
+        begin.elapsed() >= Duration::from_secs(bytes / RECORD_BYTES - 1),
+        "{:?}",
+        begin.elapsed()
+    );
     shutdown.request("the test wants it");
     task.await.unwrap();
     position.get()
@@ -200,7 +203,8 @@ async fn corrupt_extension_record_is_rewritten() {
         if is_scrubbed {
             let meters = Meters::new(&Metrics::new("storage", [], []).unwrap()).unwrap();
             let damaged = meters.damaged_records.clone();
-            let mut scrubber = Scrubber::new(opened.store.clone(), ONE_RECORD_PER_SECOND, meters).unwrap();
+            let mut scrubber =
+                Scrubber::new(opened.store.clone(), ONE_RECORD_PER_SECOND, meters).unwrap();
             scrubber.check_chains(&clock()).await.unwrap();
             assert_eq!(damaged.get(), 1);
             let end = opened.store.index().indexed(0).unwrap();

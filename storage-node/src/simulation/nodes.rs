@@ -429,7 +429,9 @@ impl Nodes {
     pub(super) fn under_replicated(&self) -> Vec<String> {
         let needed = self.world.needed().into_iter().map(|chunk| (chunk, self.holders(&chunk)));
         let under_replicated = needed.filter(|(_, holders)| holders.len() < 2);
-        under_replicated.map(|(chunk, holders)| format!("only nodes {holders:?} have {chunk}")).collect()
+        under_replicated
+            .map(|(chunk, holders)| format!("only nodes {holders:?} have {chunk}"))
+            .collect()
     }
 
     /// Checks that every needed chunk is intact on all its holders, and that no node keeps anything else.

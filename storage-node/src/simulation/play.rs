@@ -305,7 +305,8 @@ impl Run {
             self.log_event(&format!("node {node} is started anew"));
             self.nodes.crash(node, false);
             self.nodes.start(node).await?;
-            if let Some(violation) = self.nodes.lost_replicas(&assigned_replicas).into_iter().next() {
+            if let Some(violation) = self.nodes.lost_replicas(&assigned_replicas).into_iter().next()
+            {
                 return Err(violation);
             }
         }

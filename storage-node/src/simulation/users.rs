@@ -73,12 +73,7 @@ pub(super) struct User {
 }
 
 impl User {
-    pub(super) fn new(
-        number: usize,
-        world: &Arc<World>,
-        net: &Arc<Net>,
-        rng: SeededRng,
-    ) -> Self {
+    pub(super) fn new(number: usize, world: &Arc<World>, net: &Arc<Net>, rng: SeededRng) -> Self {
         let key = |what: u8| Key::of(what + u8::try_from(number).unwrap());
         let (identity, session) = (key(0x60), key(0x70));
         let issued = LogTime::from_unix_ms(now());
@@ -255,7 +250,12 @@ impl User {
         self.commit(round, &chunks, receipts_expiry);
     }
 
-    fn commit(&mut self, round: usize, chunks: &[SealedChunk<Bytes>], receipts_expiry: Option<LogTime>) {
+    fn commit(
+        &mut self,
+        round: usize,
+        chunks: &[SealedChunk<Bytes>],
+        receipts_expiry: Option<LogTime>,
+    ) {
         let label = format!("file {} {round}", self.number);
         let (inode, write) = (InodeId::from_bytes(id16(&label)), WriteId::from_bytes(id16(&label)));
         let slots: Vec<(u64, Slot)> = (0..)
@@ -353,7 +353,8 @@ impl User {
         let header = MetadataValue::from_bytes(&proof.sign(&self.session));
         request.metadata_mut().insert_bin(PROOF_HEADER, header);
         let channel = self.origin.channel(&address_of(Host::Node(node)), PUT_TIMEOUT);
-        let response = timeout(PUT_TIMEOUT, ChunkServiceClient::new(channel).put_chunks(request)).await;
+        let response =
+            timeout(PUT_TIMEOUT, ChunkServiceClient::new(channel).put_chunks(request)).await;
         let Ok(Ok(response)) = response else { return Vec::new() };
         let stored = response.into_inner().stored;
         let key = |id| self.world.descriptor.node_key(id);

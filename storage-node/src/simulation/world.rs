@@ -235,7 +235,10 @@ pub(super) struct MemberServer {
 
 impl MemberServer {
     /// A linearizable read: fails if the member is cut off, and otherwise catches up first.
-    fn linearizable_read<T>(&self, read: impl FnOnce(&MemoryTables, &Layouts) -> T) -> Result<T, Status> {
+    fn linearizable_read<T>(
+        &self,
+        read: impl FnOnce(&MemoryTables, &Layouts) -> T,
+    ) -> Result<T, Status> {
         let mut state = self.world.state();
         if state.members[self.number].is_behind {
             return Err(Status::unavailable("no majority of the metadata members answers"));

@@ -51,7 +51,8 @@ impl<D: Disk> Store<D> {
         let mut offset = SEGMENT_HEADER_BYTES;
         while offset + header_bytes <= end {
             file.uncache(offset, header_bytes);
-            let header = unless_damaged(file.read(offset, RECORD_HEADER_BYTES))?.unwrap_or_default();
+            let header =
+                unless_damaged(file.read(offset, RECORD_HEADER_BYTES))?.unwrap_or_default();
             chain.read_bytes += header_bytes;
             let record = Record::parse(&header, segment, offset).map_err(|error| {
                 StoreError::Damaged(format!("segment {segment}: {error}").into())
@@ -85,7 +86,8 @@ impl<D: Disk> Store<D> {
         let mut offset = SEGMENT_HEADER_BYTES;
         let mut found = BTreeSet::new();
         while offset + RECORD_HEADER_BYTES as u64 <= end {
-            let header = unless_damaged(file.read(offset, RECORD_HEADER_BYTES))?.unwrap_or_default();
+            let header =
+                unless_damaged(file.read(offset, RECORD_HEADER_BYTES))?.unwrap_or_default();
             let record = Record::parse(&header, segment, offset).map_err(|error| {
                 StoreError::Damaged(format!("segment {segment}: {error}").into())
             })?;

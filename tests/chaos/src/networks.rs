@@ -97,7 +97,8 @@ impl Networks {
             Some(switch) => fs::read_link(namespace(switch))?,
             None => fs::read_link("/proc/self/ns/net")?,
         };
-        let (namespace_path, own_namespace) = (namespace(&child), fs::read_link("/proc/self/ns/net")?);
+        let (namespace_path, own_namespace) =
+            (namespace(&child), fs::read_link("/proc/self/ns/net")?);
         self.holders.insert(name.to_owned(), child);
         wait_for("a network namespace", || {
             let child_namespace = fs::read_link(&namespace_path)?;
@@ -116,7 +117,10 @@ impl Networks {
     ) -> Result<()> {
         let holder = self.holders.get(machine).with_context(|| format!("no machine {machine}"))?;
         let pid = holder.id();
-        self.ip(bridge_host, &format!("link add to-{machine} type veth peer name {interface} netns {pid}"))?;
+        self.ip(
+            bridge_host,
+            &format!("link add to-{machine} type veth peer name {interface} netns {pid}"),
+        )?;
         self.ip(bridge_host, &format!("link set to-{machine} master {bridge}"))?;
         self.ip(bridge_host, &format!("link set to-{machine} up"))?;
         self.ip(machine, &format!("address add {address} dev {interface}"))?;

@@ -82,9 +82,15 @@ impl fmt::Display for Violation {
             Self::TwoValues { register, version } => {
                 write!(f, "version {version} of register {register} was seen with two values")
             }
-            Self::OutOfThinAir(operation) => write!(f, "nobody had written what was read: {operation:?}"),
-            Self::StaleWrite(operation) => write!(f, "written behind a later version: {operation:?}"),
-            Self::StaleRead(operation) => write!(f, "an older version than was there: {operation:?}"),
+            Self::OutOfThinAir(operation) => {
+                write!(f, "nobody had written what was read: {operation:?}")
+            }
+            Self::StaleWrite(operation) => {
+                write!(f, "written behind a later version: {operation:?}")
+            }
+            Self::StaleRead(operation) => {
+                write!(f, "an older version than was there: {operation:?}")
+            }
             Self::Lost(operation) => write!(f, "acknowledged and lost: {operation:?}"),
         }
     }

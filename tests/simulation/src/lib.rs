@@ -87,7 +87,8 @@ fn file_lengths(folder: &Path) -> io::Result<BTreeMap<PathBuf, u64>> {
         let name = PathBuf::from(entry.file_name());
         if entry.file_type()?.is_dir() {
             let nested_lengths = file_lengths(&entry.path())?;
-            found.extend(nested_lengths.into_iter().map(|(path, length)| (name.join(path), length)));
+            found
+                .extend(nested_lengths.into_iter().map(|(path, length)| (name.join(path), length)));
         } else if !name.to_string_lossy().starts_with("LOG") {
             found.insert(name, entry.metadata()?.len());
         }

@@ -224,7 +224,8 @@ impl Net {
             Host::Node(n) => 200 + n as u64,
         };
         let link_id = 1 + place(from) * 1000 + place(to);
-        let link = links.entry((from, to)).or_insert_with(|| SeededRng::of(*seed ^ link_id).split());
+        let link =
+            links.entry((from, to)).or_insert_with(|| SeededRng::of(*seed ^ link_id).split());
         draw(link, rates)
     }
 
@@ -315,7 +316,8 @@ impl Link {
         }
         let (client_end, server_end) = duplex(PIPE_BYTES);
         let close_tokens = [self.from_alive.clone(), registered.alive.clone(), reset_token.clone()];
-        let (client_end, server_end) = (PipeEnd::new(client_end, &close_tokens), PipeEnd::new(server_end, &close_tokens));
+        let (client_end, server_end) =
+            (PipeEnd::new(client_end, &close_tokens), PipeEnd::new(server_end, &close_tokens));
         let service = FaultyService { link: self, registered, reset_token };
         let incoming = tokio_stream::once(Ok::<_, Infallible>(server_end));
         tokio::spawn(Server::builder().serve_with_incoming(service, incoming));
@@ -376,8 +378,10 @@ impl FaultyService {
         } else {
             let Ok(bytes) = collect_body(body).await else { return };
             if let Some(delay_ms) = net.duplicate_delay(*from, *to) {
-                let duplicate =
-                    Request::from_parts(parts.clone(), Body::new(SingleFrameBody(Some(bytes.clone()))));
+                let duplicate = Request::from_parts(
+                    parts.clone(),
+                    Body::new(SingleFrameBody(Some(bytes.clone()))),
+                );
                 let (link, registered) = (self.link.clone(), self.registered.clone());
                 let duplicate_path = path.clone();
                 tokio::spawn(async move {
@@ -397,7 +401,8 @@ impl FaultyService {
             Delivery::Lost => return,
             Delivery::Resets => return self.reset_token.cancel(),
         }
-        let Some(response) = handle(self.registered.clone(), Request::from_parts(parts, body)).await
+        let Some(response) =
+            handle(self.registered.clone(), Request::from_parts(parts, body)).await
         else {
             return;
         };
@@ -413,7 +418,10 @@ impl FaultyService {
 }
 
 /// Handles a call; `None` if the host dies meanwhile.
-async fn handle(registered: RegisteredServer, request: Request<Body>) -> Option<Result<Response<Body>, Error>> {
+async fn handle(
+    registered: RegisteredServer,
+    request: Request<Body>,
+) -> Option<Result<Response<Body>, Error>> {
     let RegisteredServer { service, alive } = registered;
     tokio::select! {
         biased;
@@ -457,7 +465,8 @@ struct PipeEnd {
 
 impl PipeEnd {
     fn new(pipe: DuplexStream, close_tokens: &[CancellationToken]) -> Self {
-        let close_futures = close_tokens.iter().map(|end| Box::pin(end.clone().cancelled_owned())).collect();
+        let close_futures =
+            close_tokens.iter().map(|end| Box::pin(end.clone().cancelled_owned())).collect();
         Self { pipe, close_tokens: close_tokens.to_vec(), close_futures }
     }
 

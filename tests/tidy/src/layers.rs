@@ -59,7 +59,8 @@ fn impl_blocks<'a>(code: &'a str, name: &str) -> Vec<&'a str> {
 
 fn calls(code: &str, receiver: &str) -> Vec<String> {
     let code = code.lines().map(str::trim).collect::<Vec<_>>().join(" ").replace(" .", ".");
-    let text_after_receiver = code.split(&format!("{receiver}.")).skip(1).map(str::to_owned).collect::<Vec<_>>();
+    let text_after_receiver =
+        code.split(&format!("{receiver}.")).skip(1).map(str::to_owned).collect::<Vec<_>>();
     text_after_receiver
         .iter()
         .filter(|rest| rest[identifier(rest).len()..].starts_with('('))
@@ -94,12 +95,16 @@ fn no_layer_uses_higher_layer() {
                 let self_calls =
                     impl_blocks(code, name).into_iter().flat_map(|block| calls(block, "self"));
                 used.extend(
-                    self_calls.chain(calls(code, variable))
+                    self_calls
+                        .chain(calls(code, variable))
                         .map(|call| (format!("{call}()"), methods.get(&*call).copied())),
                 );
             }
-            let higher_layer_uses = used.into_iter().filter(|(_, rank)| *rank > Some(rank_of(path)));
-            violations.extend(higher_layer_uses.map(|(name, _)| format!("{} uses {name}", path.display())));
+            let higher_layer_uses =
+                used.into_iter().filter(|(_, rank)| *rank > Some(rank_of(path)));
+            violations.extend(
+                higher_layer_uses.map(|(name, _)| format!("{} uses {name}", path.display())),
+            );
         }
     }
     assert!(violations.is_empty(), "{}", violations.join("\n"));

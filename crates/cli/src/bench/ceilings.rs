@@ -117,7 +117,8 @@ impl Ceilings {
             }
             // One node reads, hashes and sends; the other hashes and writes.
             "repair" => {
-                let cpu_limit = combined_rate(&[(self.get(TLS_DOWN)?, 1.0), (self.get(HASH)?, 2.0)]);
+                let cpu_limit =
+                    combined_rate(&[(self.get(TLS_DOWN)?, 1.0), (self.get(HASH)?, 2.0)]);
                 let disk_limit = self.get(DISK)?;
                 Some(if disk_limit < cpu_limit {
                     (disk_limit, "the disk".to_owned())

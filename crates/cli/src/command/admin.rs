@@ -198,9 +198,9 @@ impl<'a> Operator<'a> {
         role: Role,
         ids: impl Iterator<Item = String> + 'i,
     ) -> Result<String> {
-        let process = self.spec()?.and_then(|(_, spec)| {
-            spec.processes.into_iter().find(|process| process.name == text)
-        });
+        let process = self
+            .spec()?
+            .and_then(|(_, spec)| spec.processes.into_iter().find(|process| process.name == text));
         let on_machine =
             self.machines.as_ref().and_then(|dir| certificates::process_id_of(dir, text, role));
         let id_prefix = match (process, on_machine) {

@@ -175,7 +175,9 @@ pub(crate) fn with_examples(mut command: Command) -> Command {
 fn add(command: Command, path: &[&str], text: &str) -> Command {
     match path.split_first() {
         None => command.after_help(text.to_owned()),
-        Some((first, rest)) => command.mut_subcommand(first, |subcommand| add(subcommand, rest, text)),
+        Some((first, rest)) => {
+            command.mut_subcommand(first, |subcommand| add(subcommand, rest, text))
+        }
     }
 }
 

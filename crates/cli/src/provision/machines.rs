@@ -111,7 +111,7 @@ pub(crate) struct AddMachineArgs {
     restored_member: Option<String>,
 }
 
-/// `coffer init_cluster`, the previous spelling of the three commands above.
+/// `coffer found`, the previous spelling of the three commands above.
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct FoundArgs {
     /// The cluster directory

@@ -154,7 +154,10 @@ mod tests {
             assert_eq!(read, u64::try_from(expected).unwrap(), "{typed}");
         }
         for invalid_input in ["", "soon", "yesterday", "2026-12-22", "2026-12-01 14:00", "0h"] {
-            assert!(matches!(until(invalid_input, &now), Err(ClientError::Invalid { .. })), "{invalid_input}");
+            assert!(
+                matches!(until(invalid_input, &now), Err(ClientError::Invalid { .. })),
+                "{invalid_input}"
+            );
         }
     }
 
@@ -188,7 +191,10 @@ mod tests {
         for invalid_input in
             ["", "soon", "@", "@x", "2026-13-01", "25:00", "0h", "2027-01-01", "1969-01-01"]
         {
-            assert!(matches!(parse(invalid_input, &now), Err(ClientError::Invalid { .. })), "{invalid_input}");
+            assert!(
+                matches!(parse(invalid_input, &now), Err(ClientError::Invalid { .. })),
+                "{invalid_input}"
+            );
         }
     }
 }

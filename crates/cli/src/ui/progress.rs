@@ -141,7 +141,8 @@ impl Progress {
             let _ = writeln!(std::io::stderr(), "{}: {done:.0} MiB, {rate:.1} MiB/s", self.verb);
             return;
         }
-        let seconds_left = if rate > 0.0 { as_f64(bytes_total.saturating_sub(bytes)) / rate } else { 0.0 };
+        let seconds_left =
+            if rate > 0.0 { as_f64(bytes_total.saturating_sub(bytes)) / rate } else { 0.0 };
         // A closed standard error must not stop the transfer.
         let _ = writeln!(
             std::io::stderr(),

@@ -26,8 +26,11 @@ impl Engine {
         let (cluster, user) = (self.pinned.cluster, &account.user.leaf);
         let Some(dir) = self.state_dir.of_user(&cluster, name) else { return Ok(()) };
         let own_identity = (name, user.principal, user.identity);
-        let identities =
-            KnownIdentities::load(Some(dir.join("people")), own_identity, &account.opened.keyring.pins)?;
+        let identities = KnownIdentities::load(
+            Some(dir.join("people")),
+            own_identity,
+            &account.opened.keyring.pins,
+        )?;
         let pins = merge_pins(&account.opened.keyring.pins, identities.pins(), name);
         let needs_mark = !account.sealed.requires_signed_answers()
             && self.signed_answers_mark(name).await?.is_some();
@@ -113,7 +116,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (ada, _) = (cluster.register("ada").await, cluster.register("bob").await);
         let (bob, state_dir) = ("bob".parse().unwrap(), StateDir::at(dir.path()));
-        let bob_identity = cluster.login(&ada, &state_dir).await.accept_key(&bob, None).await.unwrap();
+        let bob_identity =
+            cluster.login(&ada, &state_dir).await.accept_key(&bob, None).await.unwrap();
         let engine = Engine::over(Arc::clone(&cluster) as _, cluster.pinned(), state_dir);
         let mut account = account(&ada);
         let old_identity = ada.leaf.identity;

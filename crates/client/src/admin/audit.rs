@@ -256,7 +256,8 @@ impl<'a> AuditEvents<'a> {
         for cursor in &mut self.members {
             match cursors.get(&*cursor.member) {
                 Some((token, last_digest)) => {
-                    (cursor.token, cursor.last_digest) = ((*token).to_owned(), (*last_digest).to_owned())
+                    (cursor.token, cursor.last_digest) =
+                        ((*token).to_owned(), (*last_digest).to_owned())
                 }
                 None => cursor.is_exhausted = true,
             }
@@ -273,7 +274,8 @@ impl<'a> AuditEvents<'a> {
                 }
             }
             let earliest = self.members.iter_mut().filter(|cursor| !cursor.events.is_empty());
-            let earliest = earliest.min_by_key(|cursor| cursor.events.front().map(AuditEvent::time_ms));
+            let earliest =
+                earliest.min_by_key(|cursor| cursor.events.front().map(AuditEvent::time_ms));
             let Some(event) = earliest.and_then(MemberCursor::take) else {
                 return Ok(None);
             };

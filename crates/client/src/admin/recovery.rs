@@ -68,12 +68,21 @@ impl Session {
         {
             let previous_keys: Vec<LocalKey> =
                 connection.previous_hpke.iter().map(LocalKey::of).collect();
-            for (dir, last_common_revision) in timeline::earlier(user_dir, &recoveries).into_iter().rev() {
+            for (dir, last_common_revision) in
+                timeline::earlier(user_dir, &recoveries).into_iter().rev()
+            {
                 let recorded = log.read(&dir, &previous_keys)?;
-                let reaches_back =
-                    recorded.changes.first().is_some_and(|first| first.revision <= last_common_revision);
+                let reaches_back = recorded
+                    .changes
+                    .first()
+                    .is_some_and(|first| first.revision <= last_common_revision);
                 is_complete &= !recorded.has_gaps && (reaches_back || !recorded.is_rotated);
-                lost.extend(recorded.changes.into_iter().filter(|change| change.revision > last_common_revision));
+                lost.extend(
+                    recorded
+                        .changes
+                        .into_iter()
+                        .filter(|change| change.revision > last_common_revision),
+                );
             }
         }
         let created: BTreeSet<InodeId> =
@@ -81,8 +90,9 @@ impl Session {
         let referenced_inodes = lost.iter().flat_map(|it| {
             [it.inode].into_iter().chain(it.linked.as_ref().map(|(directory, _)| *directory))
         });
-        let paths =
-            self.paths_of(&referenced_inodes.filter(|inode| !created.contains(inode)).collect()).await?;
+        let paths = self
+            .paths_of(&referenced_inodes.filter(|inode| !created.contains(inode)).collect())
+            .await?;
         let mut paths: BTreeMap<InodeId, String> =
             paths.into_iter().map(|(inode, path)| (inode, path.to_string())).collect();
         let changes = lost.into_iter().map(|change| {

@@ -97,7 +97,8 @@ mod tests {
         let mut full = Manifest::default();
         let mut slot_count = 0;
         for part in [1, 63, 64, 1, 4095, 8192, 5000] {
-            let changes: Vec<_> = (slot_count..slot_count + part).filter(|n| n % 7 != 3).map(slot).collect();
+            let changes: Vec<_> =
+                (slot_count..slot_count + part).filter(|n| n % 7 != 3).map(slot).collect();
             slot_count += part;
             edge_only.change(slot_count, &changes).unwrap();
             full.change(slot_count, &changes).unwrap();

@@ -186,7 +186,11 @@ impl PeerPool {
     async fn connect_peer(&self, id: PeerId, source: &pb::Source) -> Option<Peer> {
         match self.links.lock().get(&id) {
             Some(PeerConnection::Open(peer)) => return Some(peer.clone()),
-            Some(PeerConnection::Failed(failed_at)) if failed_at.elapsed() < FAILED_PEER_BACKOFF => return None,
+            Some(PeerConnection::Failed(failed_at))
+                if failed_at.elapsed() < FAILED_PEER_BACKOFF =>
+            {
+                return None;
+            }
             _ => {}
         }
         let gateway_is_local =

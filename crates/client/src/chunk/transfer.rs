@@ -398,7 +398,9 @@ async fn verify_receipts(
     let verified = verify_receipts_once(connection, Arc::clone(&response), sent).await?;
     let is_invalid =
         |verified: &Result<_, ClientError>| matches!(verified, Err(ClientError::Tampered { .. }));
-    if verified.iter().any(is_invalid) && connection.descriptors().knows_later(descriptor_number).await? {
+    if verified.iter().any(is_invalid)
+        && connection.descriptors().knows_later(descriptor_number).await?
+    {
         return verify_receipts_once(connection, response, sent).await;
     }
     Ok(verified)

@@ -117,9 +117,15 @@ impl Session {
             if options.if_version.is_some_and(|version| version != current) {
                 return Err(ClientError::Conflict { what });
             }
-            let (bytes_read, write_offset) = (head_bytes.len() as u64, offset.unwrap_or(content.length));
+            let (bytes_read, write_offset) =
+                (head_bytes.len() as u64, offset.unwrap_or(content.length));
             let buffered = std::mem::take(&mut head_bytes);
-            let incoming = Incoming { source: source.clone(), ahead: buffered, read: bytes_read, at: write_offset };
+            let incoming = Incoming {
+                source: source.clone(),
+                ahead: buffered,
+                read: bytes_read,
+                at: write_offset,
+            };
             let (write, prepared) = match stored.take() {
                 Some((etag, write, prepared)) if etag == found.etag() => (write, prepared),
                 Some(_) => return Err(ClientError::Conflict { what }),

@@ -113,7 +113,8 @@ impl Session {
         // Detect name conflicts with a dry run first, because a copy that fails halfway reports no effects.
         if !options.dry_run && self.stat(to).await.is_ok_and(|stat| stat.kind == Kind::Directory) {
             let dry_run_options = CopyOptions { dry_run: true, ..options.clone() };
-            Box::pin(self.copy_item(from, to, &dry_run_options, Restrictions::Keep, &NoProgress)).await?;
+            Box::pin(self.copy_item(from, to, &dry_run_options, Restrictions::Keep, &NoProgress))
+                .await?;
         }
         Box::pin(self.copy_item(from, to, options, Restrictions::Keep, progress)).await
     }
@@ -166,7 +167,10 @@ impl Session {
     ) -> Result<(), ClientError> {
         let (empty, create_options) = (Source::Memory([].into()), PutOptions::standard());
         let create_options = PutOptions { if_version: Some(0), ..create_options };
-        let etag = self.put_source(found.kind(), empty, to, &create_options, false, &NoProgress).await?.etag;
+        let etag = self
+            .put_source(found.kind(), empty, to, &create_options, false, &NoProgress)
+            .await?
+            .etag;
         let options = PutOptions { if_version: None, if_etag: etag.clone(), ..options.clone() };
         let copied = async {
             self.restrict(to).await?;
@@ -236,7 +240,8 @@ impl Session {
             };
             let attributes = (stat.mode, stat.mtime_ns);
             let target = job.enter(&source, attributes, to, existing, &target).await?;
-            job.tree(PendingDirectory { from: from.clone(), source, to: to.clone(), target }).await?;
+            job.tree(PendingDirectory { from: from.clone(), source, to: to.clone(), target })
+                .await?;
         } else {
             if let Some(parent) = destination.missing.first() {
                 return Err(ClientError::not_found(parent));

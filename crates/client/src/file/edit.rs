@@ -314,7 +314,8 @@ impl Session {
             None => self.old_slot(content, slot).await?,
         };
         let permit = self.chunks().reserve_upload(slot_size).await?;
-        let (bytes, worker_encryptor) = (plan.content(slot, slot_size, &old), Arc::clone(encryptor));
+        let (bytes, worker_encryptor) =
+            (plan.content(slot, slot_size, &old), Arc::clone(encryptor));
         let Some((chunk, entry)) =
             self.compute(move || worker_encryptor.slot(slot, bytes)).await??
         else {

@@ -111,7 +111,9 @@ impl Source {
     pub(crate) fn has_changed(&self) -> bool {
         let Self::File { file, length, mtime_ns: opened_mtime_ns, .. } = self else { return false };
         let metadata = file.metadata();
-        metadata.is_ok_and(|metadata| metadata.len() != *length || mtime_ns(&metadata) != *opened_mtime_ns)
+        metadata.is_ok_and(|metadata| {
+            metadata.len() != *length || mtime_ns(&metadata) != *opened_mtime_ns
+        })
     }
 
     /// Wraps a reader. `name` identifies it in errors.
@@ -140,7 +142,8 @@ impl Source {
     fn read(&self, offset: u64, count: usize) -> Result<Vec<u8>, ClientError> {
         match self {
             Self::File { file, path, length, .. } => {
-                let remaining = usize::try_from(length.saturating_sub(offset)).unwrap_or(usize::MAX);
+                let remaining =
+                    usize::try_from(length.saturating_sub(offset)).unwrap_or(usize::MAX);
                 let mut bytes = vec![0; count.min(remaining)];
                 match file.read_exact_at(&mut bytes, offset) {
                     Ok(()) => Ok(bytes),

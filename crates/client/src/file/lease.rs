@@ -57,7 +57,8 @@ impl Lease {
     /// The time until the next renewal, or `None` if there is nothing to renew.
     pub(crate) fn due_in(&self, now: LogTime) -> Option<Duration> {
         let remaining_ms = self.until?.unix_ms().saturating_sub(now.unix_ms());
-        let due = Duration::from_millis(remaining_ms.saturating_sub(self.lifetime_ms / RENEWAL_DIVISOR));
+        let due =
+            Duration::from_millis(remaining_ms.saturating_sub(self.lifetime_ms / RENEWAL_DIVISOR));
         let backoff = self.not_before.map(|at| at.saturating_duration_since(Instant::now()));
         Some(due.max(backoff.unwrap_or_default()))
     }

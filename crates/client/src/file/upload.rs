@@ -283,7 +283,9 @@ impl Session {
                 None => self.upload(&attempt.target, &destination, &attempt.content).await?,
             };
             match attempt.commit(&destination, &mut uploaded).await? {
-                Ok(committed) => return attempt.finish(&destination, uploaded).await.map(|()| committed),
+                Ok(committed) => {
+                    return attempt.finish(&destination, uploaded).await.map(|()| committed);
+                }
                 Err(rejection) => attempt.recover(rejection, &destination, uploaded).await?,
             }
         }
@@ -346,7 +348,8 @@ impl Session {
             &Leaf::Entry(entry.leaf.clone()),
         );
         let to_key = EntryKey { directory: parent.inode, tag: parent.secret.name_tag(target.name) };
-        let moved_tombstone = EntryLeaf { state: EntryState::Moved { to: to_key }, ..entry.leaf.clone() };
+        let moved_tombstone =
+            EntryLeaf { state: EntryState::Moved { to: to_key }, ..entry.leaf.clone() };
         let secret = ChildSecret::File(content.origin(parent).file_key_for(&content.write));
         let inode = (uploaded.inode, content.kind);
         let wrapped = Wrapped::Key(FIRST_KEY, &secret);

@@ -61,7 +61,11 @@ pub(super) fn not_owner(path: &RemotePath) -> ClientError {
     ClientError::Denied { what }
 }
 
-fn check_outcome(outcome: OpOutcome, path: &RemotePath, not_found_prefix: &str) -> Result<(), ClientError> {
+fn check_outcome(
+    outcome: OpOutcome,
+    path: &RemotePath,
+    not_found_prefix: &str,
+) -> Result<(), ClientError> {
     outcome.map(drop).map_err(|rejection| match rejection {
         Rejection::Denied => not_owner(path),
         Rejection::NotFound => ClientError::not_found(format!("{not_found_prefix}{path}")),
@@ -193,7 +197,10 @@ impl Session {
         };
         let name_periods = self.metadata.name_history(directory, tag, u64::MAX).await?;
         // A group member may not see items deleted before they joined.
-        name_periods.first().map(|name_periods| join(&traced.path, &name_periods.found.name)).transpose()
+        name_periods
+            .first()
+            .map(|name_periods| join(&traced.path, &name_periods.found.name))
+            .transpose()
     }
 
     async fn apply_after_hold(
@@ -213,7 +220,11 @@ impl Session {
             clock: &connection.clock,
         };
         let mut submitted = submit(&signing, &key.0, &[PlannedOp::new(op, Vec::new())]).await?;
-        check_outcome(submitted.outcomes.pop().ok_or(ClientError::Stopped)?, path, not_found_prefix)?;
+        check_outcome(
+            submitted.outcomes.pop().ok_or(ClientError::Stopped)?,
+            path,
+            not_found_prefix,
+        )?;
         connection.admit_revision(submitted.revision, 0, &submitted.position).await?;
         Ok(connection.clock.now().plus_ms(hold_ms))
     }

@@ -104,9 +104,11 @@ impl Session {
             (Place::Top, _) => return Err(ClientError::not_found(path)),
             (Place::ShareAncestor(_), _) => return Err(is_a_directory()),
         };
-        let (file_name, ancestor_names) = path.names()[depth..].split_last().ok_or_else(is_a_directory)?;
+        let (file_name, ancestor_names) =
+            path.names()[depth..].split_last().ok_or_else(is_a_directory)?;
         let (from, to, since, gone) = (0, None, LogTime::ZERO, None);
-        let mut ancestors = vec![Ancestor { directory: root, from, to, since, gone, is_numbered: true }];
+        let mut ancestors =
+            vec![Ancestor { directory: root, from, to, since, gone, is_numbered: true }];
         for name in ancestor_names {
             let periods = self.child_periods(&ancestors, name, scope).await?;
             let directories = periods.into_iter().filter_map(|period| {
@@ -126,7 +128,8 @@ impl Session {
         let mut newer: Option<(InodeId, u64)> = None;
         for period in periods.iter_mut().filter(|period| period.is_numbered) {
             let (inode, versions_before) = (period.found.inode(), period.found.versions_before);
-            period.is_numbered = newer.is_none_or(|(it, from)| it == inode || versions_before < from);
+            period.is_numbered =
+                newer.is_none_or(|(it, from)| it == inode || versions_before < from);
             if period.is_numbered {
                 newer = Some((inode, versions_before));
             }

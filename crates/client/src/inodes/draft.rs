@@ -407,7 +407,8 @@ impl Draft {
     }
 
     fn must_commit_to_resize(&self, length: u64) -> bool {
-        let is_boundary_evicted = self.boundary_slot(length).is_some_and(|slot| self.slots.is_evicted(slot));
+        let is_boundary_evicted =
+            self.boundary_slot(length).is_some_and(|slot| self.slots.is_evicted(slot));
         let holes = self.superseded(length);
         let exceeds_op_limit = self.slots.len() > CHANGED_SLOTS_MAX
             || holes.end.saturating_sub(holes.start) > HOLES_MAX as u64;

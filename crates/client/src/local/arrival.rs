@@ -136,7 +136,8 @@ fn publish_with(batch: Vec<StagedEntry>, flush: &impl Flush) -> Vec<Result<(), C
     let Some(first_dir) = batch.first().map(|first| Arc::clone(&first.destination.dir)) else {
         return Vec::new();
     };
-    let is_worth_syncfs = |count| count > INDIVIDUAL_FLUSHES_MAX && first_dir.disk().supports_syncfs;
+    let is_worth_syncfs =
+        |count| count > INDIVIDUAL_FLUSHES_MAX && first_dir.disk().supports_syncfs;
 
     // syncfs reports the write errors since its descriptor was opened, so it is called on the oldest. After an error, flushing
     // each file shows which were affected.
@@ -156,7 +157,8 @@ fn publish_with(batch: Vec<StagedEntry>, flush: &impl Flush) -> Vec<Result<(), C
         .collect();
 
     let dirs: BTreeMap<_, _> = renamed.iter().flatten().map(|dir| (dir.path(), dir)).collect();
-    let is_flushed = is_worth_syncfs(dirs.len()) && flush(Scope::FileSystem, first_dir.as_fd()).is_ok();
+    let is_flushed =
+        is_worth_syncfs(dirs.len()) && flush(Scope::FileSystem, first_dir.as_fd()).is_ok();
     let failed: BTreeMap<_, _> = dirs
         .into_iter()
         .filter(|_| !is_flushed)

@@ -223,7 +223,8 @@ impl ChunkCache {
             let path = self.dir.join("files").join(&entry.name);
             let ids = self.chunks_of(entry);
             let new_chunks = ids.iter().filter(|id| !kept.contains(*id));
-            let bytes: Option<u64> = new_chunks.map(|id| chunks.get(id).map(|entry| entry.bytes)).sum();
+            let bytes: Option<u64> =
+                new_chunks.map(|id| chunks.get(id).map(|entry| entry.bytes)).sum();
             // A file with a missing chunk is incomplete, and is dropped.
             let fits = bytes.filter(|bytes| state.bytes + bytes <= target);
             match fits.filter(|_| !ids.is_empty()) {

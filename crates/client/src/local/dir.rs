@@ -70,7 +70,10 @@ impl EntryState {
     /// Whether the entry was neither replaced nor modified between the two states. A directory's contents are ignored.
     fn is_unchanged_in(self, current: Self) -> bool {
         let is_unchanged = (self.length, self.mtime_ns) == (current.length, current.mtime_ns)
-            && self.ctime_ns.zip(current.ctime_ns).is_none_or(|(earlier, current)| earlier == current);
+            && self
+                .ctime_ns
+                .zip(current.ctime_ns)
+                .is_none_or(|(earlier, current)| earlier == current);
         self.kind == current.kind && (self.kind == Kind::Directory || is_unchanged)
     }
 }

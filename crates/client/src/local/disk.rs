@@ -75,7 +75,9 @@ impl DiskProfile {
             return profile;
         }
         let default_profile = Self { supports_syncfs: false, ..Self::POSIX };
-        let (Ok(file_system), Ok(dir_stat)) = (fstatfs(dir), fstat(dir)) else { return default_profile };
+        let (Ok(file_system), Ok(dir_stat)) = (fstatfs(dir), fstat(dir)) else {
+            return default_profile;
+        };
         match u32::try_from(file_system.f_type).unwrap_or_default() {
             FAT => Self::FAT,
             EXFAT => Self { time_unit_ns: 10_000_000, ..Self::FAT },

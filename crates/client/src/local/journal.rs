@@ -120,7 +120,8 @@ mod tests {
         let resumed = journal.begin(local, &remote, stamp).unwrap();
         assert!(resumed.resumed && resumed.write == first.write);
 
-        let other_destination = journal.begin(local, &"/ada/other".parse().unwrap(), stamp).unwrap();
+        let other_destination =
+            journal.begin(local, &"/ada/other".parse().unwrap(), stamp).unwrap();
         assert!(!other_destination.resumed && other_destination.write != first.write);
 
         let changed = Stamp { mtime_ns: 18, ..stamp };

@@ -107,7 +107,8 @@ impl KnownLog {
     /// was last read.
     pub(crate) fn merge(&mut self, stored: &Self, before: &BTreeSet<ClaimId>) {
         let (stored_ids, own_ids) = (stored.ids(), self.ids());
-        self.pending.retain(|claim| stored_ids.contains(&id_of(claim)) || !before.contains(&id_of(claim)));
+        self.pending
+            .retain(|claim| stored_ids.contains(&id_of(claim)) || !before.contains(&id_of(claim)));
         let is_new =
             |claim: &&Claim| !before.contains(&id_of(claim)) && !own_ids.contains(&id_of(claim));
         let added: Vec<Claim> = stored.pending.iter().filter(is_new).cloned().collect();

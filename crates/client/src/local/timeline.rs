@@ -28,7 +28,13 @@ pub(crate) fn earlier(user_dir: &Path, recoveries: &Recoveries) -> Vec<(PathBuf,
     let mut common = u64::MAX;
     let timelines = (0..recoveries.len()).rev().map(|index| {
         common = common.min(recoveries[index].1.common);
-        (dir_of(user_dir, index.checked_sub(1).map_or(0, |previous_index| recoveries[previous_index].0)), common)
+        (
+            dir_of(
+                user_dir,
+                index.checked_sub(1).map_or(0, |previous_index| recoveries[previous_index].0),
+            ),
+            common,
+        )
     });
     timelines.filter(|(dir, _)| dir.exists()).collect()
 }

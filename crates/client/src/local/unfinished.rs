@@ -95,7 +95,8 @@ impl PartialDownload {
         let opened = openat(&*dir, &name, flags, Mode::from_raw_mode(PRIVATE_FILE));
         let usable = opened.and_then(|fd| {
             flock(&fd, FlockOperation::NonBlockingLockExclusive)?;
-            let (fd_stat, path_stat) = (fstat(&fd)?, statat(&*dir, &name, AtFlags::SYMLINK_NOFOLLOW)?);
+            let (fd_stat, path_stat) =
+                (fstat(&fd)?, statat(&*dir, &name, AtFlags::SYMLINK_NOFOLLOW)?);
             let is_own = FileType::from_raw_mode(fd_stat.st_mode) == FileType::RegularFile
                 && fd_stat.st_uid == geteuid().as_raw()
                 && fd_stat.st_nlink == 1

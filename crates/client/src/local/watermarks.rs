@@ -129,7 +129,11 @@ impl Marks {
         let revision = revision.min(self.revision);
         self.lru_tick += 1;
         let last_used_tick = self.lru_tick;
-        let head = self.heads.entry(inode).or_insert(VersionWatermark { version: 0, revision, last_used_tick });
+        let head = self.heads.entry(inode).or_insert(VersionWatermark {
+            version: 0,
+            revision,
+            last_used_tick,
+        });
         head.last_used_tick = last_used_tick;
         if version > head.version {
             (head.version, head.revision) = (version, revision);

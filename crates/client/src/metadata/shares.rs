@@ -45,7 +45,8 @@ impl Shares {
         slot: &Mutex<Option<Cached>>,
         fetch: impl Future<Output = Result<ShareList, ClientError>>,
     ) -> Result<ShareList, ClientError> {
-        let (min_generation, requested_at) = (self.generation.load(Ordering::SeqCst), Instant::now());
+        let (min_generation, requested_at) =
+            (self.generation.load(Ordering::SeqCst), Instant::now());
         let mut slot = slot.lock().await;
         let is_fresh =
             |it: &&Cached| it.generation >= min_generation && requested_at < it.at + SHARES_AGE_MAX;

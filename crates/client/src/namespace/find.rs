@@ -57,7 +57,8 @@ impl Session {
         };
         let (mut items, mut visited) = (Vec::new(), 0);
         loop {
-            let (is_full, is_budget_spent) = (items.len() >= limits.found, visited >= limits.looked_at);
+            let (is_full, is_budget_spent) =
+                (items.len() >= limits.found, visited >= limits.looked_at);
             let next = (is_full || is_budget_spent).then(|| search.token());
             let Some(hit) = search.next(self).await? else { return Ok(Page { items, next: None }) };
             let is_hit = is_wanted(hit.entry.name.as_str());

@@ -434,7 +434,8 @@ impl Session {
         let mut entries = Vec::with_capacity(names.len());
         for name in names {
             let child_path = path.join(name.clone());
-            let child_path = child_path.map_err(|why| ClientError::invalid_name(name.as_str(), why))?;
+            let child_path =
+                child_path.map_err(|why| ClientError::invalid_name(name.as_str(), why))?;
             let stat = match self.stat(&child_path).await {
                 // The path is ambiguous: two shares have it.
                 Err(ClientError::Denied { .. }) => virtual_directory_stat(),

@@ -73,7 +73,9 @@ impl Session {
             let parent = current_path.split().map(|(parent, _)| parent);
             match (self.place(&current_path, attrs_and_head()).await, parent) {
                 (Err(ClientError::NotFound { .. }), Some(parent))
-                    if self.base_of(&current_path).is_none_or(|base| !parent.contains(&base.path)) =>
+                    if self
+                        .base_of(&current_path)
+                        .is_none_or(|base| !parent.contains(&base.path)) =>
                 {
                     missing.insert(0, parent.clone());
                     current_path = parent;

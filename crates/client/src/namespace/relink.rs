@@ -204,8 +204,10 @@ impl Session {
         } else {
             let (generation, secret) = child_secret(&cluster, old_parent, &found.entry)?;
             if rotates {
-                let (next_generation, new_key) = (generation.saturating_add(1), secret.object_key().renewed());
-                let context = PreviousContext { cluster, inode: found.inode(), generation: next_generation };
+                let (next_generation, new_key) =
+                    (generation.saturating_add(1), secret.object_key().renewed());
+                let context =
+                    PreviousContext { cluster, inode: found.inode(), generation: next_generation };
                 let sealed = new_key.wrap_previous(&context, secret.object_key())?;
                 previous = Some(FormerKey { generation, sealed });
                 seal(&Wrapped::Key(next_generation, &new_key))

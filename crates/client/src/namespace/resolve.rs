@@ -177,7 +177,11 @@ impl Session {
             for number in 0..guess.tags.len() {
                 let is_last = resolved_count + 1 == names.len();
                 let Some((parent, found)) = steps.next() else {
-                    return if is_last { Ok((directory, None)) } else { Err(missing(path, resolved_count)) };
+                    return if is_last {
+                        Ok((directory, None))
+                    } else {
+                        Err(missing(path, resolved_count))
+                    };
                 };
                 if is_last {
                     self.cache_directory(&found);
@@ -189,13 +193,16 @@ impl Session {
                 let next = found.directory().cloned();
                 self.cache_directory(&found);
                 if matches!(found.secret, Secret::Closed) {
-                    let what = format!("{} is not shared with you", path_prefix(path, resolved_count));
+                    let what =
+                        format!("{} is not shared with you", path_prefix(path, resolved_count));
                     return Err(ClientError::Denied { what });
                 }
-                directory = next
-                    .ok_or_else(|| ClientError::NotADirectory { what: path_prefix(path, resolved_count) })?;
+                directory = next.ok_or_else(|| ClientError::NotADirectory {
+                    what: path_prefix(path, resolved_count),
+                })?;
                 resolved_count += 1;
-                if guess.directories.get(number).is_some_and(|guessed| *guessed != directory.inode) {
+                if guess.directories.get(number).is_some_and(|guessed| *guessed != directory.inode)
+                {
                     break;
                 }
             }

@@ -255,7 +255,10 @@ fn conversation_key(from: &UserName, group: Option<&UserName>) -> String {
     group.map_or_else(|| from.to_string(), |group| format!("{from}/{group}"))
 }
 
-async fn read_marks(session: &Session, marks_path: &RemotePath) -> Result<(ReadMarks, u64), ClientError> {
+async fn read_marks(
+    session: &Session,
+    marks_path: &RemotePath,
+) -> Result<(ReadMarks, u64), ClientError> {
     let stat = match session.stat(marks_path).await {
         Ok(stat) => stat,
         Err(ClientError::NotFound { .. }) => return Ok((ReadMarks::default(), 0)),
@@ -349,7 +352,9 @@ async fn collect_messages(
     truncate_inbox(&mut inbox, filter.is_all());
     if matches!(filter, MessageFilter::New | MessageFilter::From(_)) {
         for message in &inbox.messages {
-            marks.read.insert(conversation_key(&message.from, message.group.as_ref()), message.number);
+            marks
+                .read
+                .insert(conversation_key(&message.from, message.group.as_ref()), message.number);
         }
     }
     Ok(inbox)

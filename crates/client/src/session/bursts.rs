@@ -111,8 +111,12 @@ impl Bursts {
         burst.checked = burst.suspicious();
         let samples =
             if burst.is_confirmed { Vec::new() } else { burst.samples.iter().cloned().collect() };
-        let revision_before_random = burst.before_random.filter(|revision| *revision > burst.revision);
-        Some(Check { revisions: [burst.revision].into_iter().chain(revision_before_random).collect(), samples })
+        let revision_before_random =
+            burst.before_random.filter(|revision| *revision > burst.revision);
+        Some(Check {
+            revisions: [burst.revision].into_iter().chain(revision_before_random).collect(),
+            samples,
+        })
     }
 
     /// Marks the burst as ransomware, and returns the number of files that were not reported yet.

@@ -212,7 +212,8 @@ impl ResponseBuilder<'_> {
                 let after = (!args.after.is_empty()).then(|| inode(&args.after));
                 // Small pages, so that tests exercise pagination.
                 let shared_with = PrincipalId::try_from(&args.principal[..]).unwrap_or(principal);
-                let found = query::shared_with(self.tables, principal, &shared_with, after.as_ref(), 2);
+                let found =
+                    query::shared_with(self.tables, principal, &shared_with, after.as_ref(), 2);
                 let (found, next) = found.map_err(query_status)?;
                 let shared = found.into_iter().map(|shared| pb::SharedVault {
                     since_ms: shared.access.time.unix_ms(),

@@ -32,11 +32,15 @@ async fn long_stream_writes_at_any_offset() {
         world.put("/ada/file", &expected).await;
         let start = offset.unwrap_or(old_length);
         let offset = offset.map(|offset| offset as u64);
-        let report = write(&world.session, long_content.clone(), "/ada/file", offset).await.unwrap();
+        let report =
+            write(&world.session, long_content.clone(), "/ada/file", offset).await.unwrap();
         expected.resize(expected.len().max(start + LONG_STREAM_BYTES), 0);
         expected[start..start + LONG_STREAM_BYTES].copy_from_slice(&long_content);
         assert_eq!(report.length, expected.len() as u64);
-        assert!(world.get("/ada/file").await.unwrap() == expected, "{old_length} bytes, at {offset:?}");
+        assert!(
+            world.get("/ada/file").await.unwrap() == expected,
+            "{old_length} bytes, at {offset:?}"
+        );
     }
 }
 
@@ -58,7 +62,10 @@ async fn racing_stream_append_returns_conflict() {
             while cluster.calls("put_chunks") == puts {
                 tokio::task::yield_now().await;
             }
-            other_session.append(&path("/ada/file"), b"rival ", &WriteOptions::standard()).await.unwrap();
+            other_session
+                .append(&path("/ada/file"), b"rival ", &WriteOptions::standard())
+                .await
+                .unwrap();
         });
         let target = path("/ada/file");
         let written = if is_file {

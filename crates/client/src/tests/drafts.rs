@@ -16,7 +16,12 @@ pub(super) async fn open(session: &Session, file_path: &RemotePath) -> Result<Dr
     session.create_draft(lookup.vacancy().unwrap(), Kind::File, false, &budget)
 }
 
-async fn draft_with_write(session: &Session, file_path: &str, offset: usize, bytes: &[u8]) -> Draft {
+async fn draft_with_write(
+    session: &Session,
+    file_path: &str,
+    offset: usize,
+    bytes: &[u8],
+) -> Draft {
     let mut draft = open(session, &path(file_path)).await.unwrap();
     draft.write(offset as u64, bytes).await.unwrap();
     draft
@@ -55,7 +60,8 @@ async fn random_edits_match_a_vector() {
                     draft.set_length(offset as u64).await.unwrap();
                 }
                 6..8 => {
-                    let expected = &model[offset.min(model.len())..(offset + count).min(model.len())];
+                    let expected =
+                        &model[offset.min(model.len())..(offset + count).min(model.len())];
                     assert!(
                         draft.read(offset as u64, count).await.unwrap() == expected,
                         "{seed} {step}"
@@ -137,7 +143,10 @@ async fn last_commit_wins_without_merging() {
     assert_eq!((first.take_conflict(), second.take_conflict()), (false, true));
     let expected = [&original[..2 * MIB], b"second", &original[2 * MIB + 6..]].concat();
     assert!(world.get("/ada/file").await.unwrap() == expected);
-    assert_eq!(other_session.read_range(&path("/ada/file"), Some(2), 0, 5).await.unwrap(), b"first");
+    assert_eq!(
+        other_session.read_range(&path("/ada/file"), Some(2), 0, 5).await.unwrap(),
+        b"first"
+    );
 
     let mut first = draft_with_write(&world.session, "/ada/new", 0, b"first").await;
     let mut second = draft_with_write(&other_session, "/ada/new", 0, &noise(9000, 2)).await;

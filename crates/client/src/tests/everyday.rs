@@ -65,7 +65,8 @@ async fn interrupted_download_resumes() {
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "a part is kept");
     let no_progress = Arc::new(NoProgress);
     let options = PutTreeOptions::standard();
-    let report = world.session.put_tree(&dir, &path("/ada/down"), &options, no_progress).await.unwrap();
+    let report =
+        world.session.put_tree(&dir, &path("/ada/down"), &options, no_progress).await.unwrap();
     assert_eq!(report.files, 0, "the partial download is not uploaded");
 
     *world.cluster.before_get.lock() = None;

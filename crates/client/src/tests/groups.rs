@@ -19,7 +19,10 @@ pub(super) async fn add(
     name: &str,
     is_admin: bool,
 ) -> Result<(), ClientError> {
-    actor.change_group(&user(group), &GroupChange::Add { user: user(name), is_admin }).await.map(drop)
+    actor
+        .change_group(&user(group), &GroupChange::Add { user: user(name), is_admin })
+        .await
+        .map(drop)
 }
 
 pub(super) async fn remove(actor: &Session, group: &str, name: &str) -> Result<(), ClientError> {
@@ -69,7 +72,10 @@ async fn folder_access_follows_group_membership() {
     // The folder has a new key, encrypted to a group key that Bob's machine never had.
     assert_eq!(epoch(&*vault().await), before + 1);
     let current_group_vault = home(&carol).unwrap();
-    assert!(current_group_vault.key(epoch(&current_group_vault)).is_some() && bobs_group_vault.key(epoch(&current_group_vault)).is_none());
+    assert!(
+        current_group_vault.key(epoch(&current_group_vault)).is_some()
+            && bobs_group_vault.key(epoch(&current_group_vault)).is_none()
+    );
 
     assert_eq!(
         members(&carol, "team").await,

@@ -449,8 +449,10 @@ async fn run_actions(actions: Vec<Action>) {
                 let (at, then) = &moments[pick(*when)];
                 let moment = Moment::Revision(*at);
                 let (home, no_progress) = (path("/ada"), Arc::new(NoProgress));
-                let report =
-                    session.restore_tree(&home, moment, RollbackMode::Apply, no_progress).await.unwrap();
+                let report = session
+                    .restore_tree(&home, moment, RollbackMode::Apply, no_progress)
+                    .await
+                    .unwrap();
                 assert!(report.failures.is_empty(), "{:?}", report.failures);
                 assert_eq!(tree(session).await, *then, "back to {at}");
                 Ok(())

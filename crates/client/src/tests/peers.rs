@@ -87,10 +87,13 @@ async fn faulty_peer_never_corrupts_download() {
                 0,
                 "the honest peer serves all chunks"
             );
-            assert_eq!(network.peers[0].served(), corrupt_chunks_served, "the liar is not asked again");
+            assert_eq!(
+                network.peers[0].served(),
+                corrupt_chunks_served,
+                "the liar is not asked again"
+            );
         }
-        // Flaky in 1 of 256 runs: random certificates decide which peer serves which chunk, and all may go to the
-        // faulty peer first.
+        // Random certificates decide which peer is asked for which chunk, so all may go to the faulty peer first.
         assert!(network.peers[1].served() > 0, "{behaviour:?}");
     });
     futures_util::future::join_all(cases).await;

@@ -150,7 +150,8 @@ async fn upload_never_targets_replaced_destination() {
             resume.send(()).unwrap();
         };
         let (target, options) = (path(to), PutOptions::standard());
-        let (put, ()) = tokio::join!(ada.put_pieces(pieces.boxed(), &target, &options), concurrent_change);
+        let (put, ()) =
+            tokio::join!(ada.put_pieces(pieces.boxed(), &target, &options), concurrent_change);
         assert!(read(bob, to).await.is_err(), "{to}");
         assert_eq!(put.is_ok(), read(ada, "/ada/p/people/new").await.is_ok(), "{put:?}");
         assert_eq!(put.is_ok(), restricted != to);
@@ -291,7 +292,9 @@ async fn rollback_never_exposes_restricted_writes() {
         }
         let planned = fixture.roll_back(then, RollbackMode::Preview).await;
         assert!(
-            ["/ada/p/f", "/ada/p/d"].iter().all(|item_path| planned.access.contains(&gain(item_path, "bob")))
+            ["/ada/p/f", "/ada/p/d"]
+                .iter()
+                .all(|item_path| planned.access.contains(&gain(item_path, "bob")))
         );
         assert_eq!(planned.removed, [path("/ada/p/d/new")]);
 

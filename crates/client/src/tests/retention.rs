@@ -33,7 +33,8 @@ async fn purge_frees_announced_bytes_and_reports_gaps() {
     for name in ["file", "moved", "old/below"] {
         put(&ada, &format!("/ada/docs/{name}"), &content).await;
     }
-    let revision_before_changes = ada.as_of(Moment::Revision(u64::MAX)).await.unwrap().metadata.at();
+    let revision_before_changes =
+        ada.as_of(Moment::Revision(u64::MAX)).await.unwrap().metadata.at();
     ada.rename(&path("/ada/docs/moved"), &path("/ada/docs/here")).await.unwrap();
     put(&ada, "/ada/docs/here", b"later").await;
     content[0] ^= 1;
@@ -136,7 +137,9 @@ async fn rollback_keeps_file_with_purged_predecessor() {
     let ada = login(&cluster, &user).await;
     // Rolling back to the purged version reports two failures: the directory is incomplete, and the current file is
     // kept.
-    for (moment, failed_and_deleted) in [(time_of_first_version, (2, 0)), (time_without_file, (0, 1))] {
+    for (moment, failed_and_deleted) in
+        [(time_of_first_version, (2, 0)), (time_without_file, (0, 1))]
+    {
         let report = ada
             .restore_tree(&home, moment, RollbackMode::Apply, Arc::new(NoProgress))
             .await

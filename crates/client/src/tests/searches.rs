@@ -24,7 +24,8 @@ async fn search(
         let page = page.unwrap();
         assert!(page.items.len() <= found);
         for hit in page.items {
-            *hit_counts.entry(hit.directory.join(hit.entry.name).unwrap().exact()).or_default() += 1;
+            *hit_counts.entry(hit.directory.join(hit.entry.name).unwrap().exact()).or_default() +=
+                1;
         }
         pages += 1;
         assert!(pages < 1_000, "the search does not terminate");

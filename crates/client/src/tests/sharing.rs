@@ -315,7 +315,10 @@ async fn invalid_access_changes_are_rejected() {
     let self_share_error = ada.change_access(&f, &give("ada")).await.unwrap_err();
     assert!(self_share_error.to_string().contains("already belongs to ada"), "{self_share_error}");
     let revoke_nonmember = AccessChange::Revoke { user: "bob".parse().unwrap() };
-    assert!(matches!(ada.change_access(&f, &revoke_nonmember).await, Err(ClientError::NotFound { .. })));
+    assert!(matches!(
+        ada.change_access(&f, &revoke_nonmember).await,
+        Err(ClientError::NotFound { .. })
+    ));
     let home = ada.change_access(&path("/ada"), &give("bob")).await.unwrap_err();
     assert!(home.to_string().contains("share a directory in it"), "{home}");
     assert_eq!(ada.access(&f).await.unwrap().len(), 1);
@@ -463,7 +466,8 @@ async fn revoked_share_fails_only_its_own_ops() {
     let shared = bob.directory(&path("/ada/d")).await.unwrap();
     people.take(ada, "/ada/d", "bob").await;
     let mut pending = Vec::new();
-    for (directory, name) in [(&own_home, "a"), (&own_home, "b"), (&shared, "c"), (&own_home, "d")] {
+    for (directory, name) in [(&own_home, "a"), (&own_home, "b"), (&shared, "c"), (&own_home, "d")]
+    {
         let (_, op) = bob.new_directory(directory, &name.parse().unwrap(), None, 0o755, 0);
         pending.push(bob.metadata.changes().unwrap().enqueue(op).await.unwrap());
     }
@@ -500,7 +504,8 @@ async fn share_inside_restricted_directory_stays_accessible() {
     let options = syncs::APPLY;
     let from = (path("/ada/h"), local.path().join("h"));
     let no_progress: Arc<dyn crate::Progress> = Arc::new(crate::NoProgress);
-    let report = bob.sync_to_local(&from.0, &from.1, &options, Arc::clone(&no_progress)).await.unwrap();
+    let report =
+        bob.sync_to_local(&from.0, &from.1, &options, Arc::clone(&no_progress)).await.unwrap();
     assert_eq!((report.skipped, report.failed), (1, 0), "{report:?}");
     assert!(from.1.join("f").exists());
     std::fs::create_dir(from.1.join("i")).unwrap();

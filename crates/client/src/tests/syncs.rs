@@ -210,7 +210,12 @@ async fn sync_to_remote_mirrors_local_tree() {
     assert_same(&world, &local).await;
     for options in [PLAN, MIRROR, SyncOptions { compare_content: true, ..MIRROR }] {
         let second_run = sync(options).await;
-        assert_eq!((numbers(&second_run), second_run.unchanged), ([0; 4], 160), "{:?}", differences.sorted());
+        assert_eq!(
+            (numbers(&second_run), second_run.unchanged),
+            ([0; 4], 160),
+            "{:?}",
+            differences.sorted()
+        );
     }
 
     // Without `delete`, extra entries stay, and entries of another kind are reported as failures.
@@ -255,7 +260,12 @@ async fn sync_to_local_mirrors_remote_tree() {
     assert_eq!(tree_state(&local), tree_state(&source));
     for options in [PLAN, MIRROR, SyncOptions { compare_content: true, ..MIRROR }] {
         let second_run = sync(options).await;
-        assert_eq!((numbers(&second_run), second_run.unchanged), ([0; 4], 160), "{:?}", differences.sorted());
+        assert_eq!(
+            (numbers(&second_run), second_run.unchanged),
+            ([0; 4], 160),
+            "{:?}",
+            differences.sorted()
+        );
     }
 
     // Change the remote tree in every way, leaving the local one behind.
@@ -365,7 +375,8 @@ async fn files_hidden_by_server_stay_in_trash() {
     // Neither a sync nor a put treats the trash as user files.
     let done = session.sync_to_local(&home, &local, &MIRROR, Arc::new(NoProgress)).await.unwrap();
     assert_eq!((done.deleted, done.trash), (0, None));
-    let second_run = session.sync_to_remote(&local, &home, &MIRROR, Arc::new(NoProgress)).await.unwrap();
+    let second_run =
+        session.sync_to_remote(&local, &home, &MIRROR, Arc::new(NoProgress)).await.unwrap();
     assert_eq!(numbers(&second_run), [0; 4]);
     let options = PutTreeOptions::standard();
     session.put_tree(&local, &path("/ada/copy"), &options, Arc::new(NoProgress)).await.unwrap();

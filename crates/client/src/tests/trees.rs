@@ -200,7 +200,8 @@ fn abandoned_download_leaves_no_file() {
     let publish = |compared| {
         let file = Arc::new(PartialDownload::create(Arc::clone(&local_dir)).unwrap());
         file.write_at(0, b"new").unwrap();
-        let destination = Destination { dir: Arc::clone(&local_dir), name: "there".into(), compared };
+        let destination =
+            Destination { dir: Arc::clone(&local_dir), name: "there".into(), compared };
         StagedEntry::file(destination, file, 3, &plain_attrs(0o6755, -1))?.publish()
     };
     assert!(matches!(publish(None), Err(ClientError::Exists { .. })));
@@ -256,8 +257,14 @@ async fn case_collisions_are_reported() {
         let options = GetOptions { overwrite, ..GetOptions::standard() };
         let no_progress = Arc::new(NoProgress);
         let home = path("/ada");
-        let report = world.session.get_tree(&home, copy.path(), &options, no_progress).await.unwrap();
-        assert_eq!((report.files, report.failed), (expected_files, failed), "{:?}", report.failures);
+        let report =
+            world.session.get_tree(&home, copy.path(), &options, no_progress).await.unwrap();
+        assert_eq!(
+            (report.files, report.failed),
+            (expected_files, failed),
+            "{:?}",
+            report.failures
+        );
         for (name, error) in &report.failures {
             assert!(matches!(error, ClientError::Exists { .. }), "{name}: {error}");
             assert!(error.to_string().contains("only in case"), "{error}");

@@ -91,7 +91,8 @@ async fn stalled_stream_renews_receipts() {
     world.cluster.keep_ms.store(300, Ordering::Relaxed);
     let (resume, resume_receiver) = std::sync::mpsc::channel();
     let content = std::io::Cursor::new(noise(3 * MIB, 1));
-    let source = StallingReader { content, after: 2 * u64::try_from(MIB).unwrap(), resume: resume_receiver };
+    let source =
+        StallingReader { content, after: 2 * u64::try_from(MIB).unwrap(), resume: resume_receiver };
     let (target, options) = (path("/ada/file"), PutOptions::standard());
     let put = world.session.put(Box::new(source), Path::new("-"), &target, &options, &NoProgress);
     let renewed = async {

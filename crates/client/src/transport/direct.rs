@@ -329,9 +329,8 @@ impl Direct {
             return known;
         }
         let wait = match policy {
-            WaitPolicy::Short => {
-                DISCOVERY_WAIT_MAX.saturating_sub(started.map_or(DISCOVERY_WAIT_MAX, |it| it.elapsed()))
-            }
+            WaitPolicy::Short => DISCOVERY_WAIT_MAX
+                .saturating_sub(started.map_or(DISCOVERY_WAIT_MAX, |it| it.elapsed())),
             WaitPolicy::UntilKnown => DISCOVERY_TIMEOUT,
         };
         let seen = *rounds.borrow_and_update();
@@ -418,7 +417,8 @@ impl Direct {
         let verify = |signed: &[u8]| followed.verify_layout(signed, &self.cluster);
         let layout = verify(&records.layout).map_err(|error| text(&error))?;
         // Ignore an invalid previous layout: at worst, fewer chunks are found during a layout change.
-        let previous_layouts = records.former_layouts.iter().filter_map(|signed| verify(signed).ok());
+        let previous_layouts =
+            records.former_layouts.iter().filter_map(|signed| verify(signed).ok());
         let previous_layouts = previous_layouts.collect();
         let authorities = self.authorities.iter().chain([&followed.descriptor.authority]);
         let authorities: Vec<CertificateDer<'static>> =
@@ -459,7 +459,11 @@ impl Direct {
         });
         let reached: Vec<(Node, String)> = join_all(reached).await.into_iter().flatten().collect();
         let addresses = reached.iter().map(|(node, address)| (node.id, address.clone())).collect();
-        tracing::debug!(client_addresses = count, reached = reached.len(), "discovered storage nodes");
+        tracing::debug!(
+            client_addresses = count,
+            reached = reached.len(),
+            "discovered storage nodes"
+        );
         let view = View::new(layout, previous_layouts, reached.into_iter().map(|(node, _)| node));
         Ok((followed, Some(Discovered { view, addresses, unreachable, open: count })))
     }
@@ -477,7 +481,12 @@ impl<T> DirectOutcome<T> {
 
 /// Connects to a node and verifies its ID. `address` is the advertised address, and `dial_address` the one to connect
 /// to.
-async fn reach(id: NodeId, address: &str, dial_address: &str, tls: &Arc<ClientConfig>) -> Option<Node> {
+async fn reach(
+    id: NodeId,
+    address: &str,
+    dial_address: &str,
+    tls: &Arc<ClientConfig>,
+) -> Option<Node> {
     let channels = connections(id, address, dial_address, tls).await;
     let (first, others) = channels
         .inspect_err(
@@ -506,7 +515,8 @@ async fn connections(
     let host = host_of(address);
     let first = connect(dial_address, host, Arc::clone(tls), &options).await;
     let first = first.map_err(|error| text(&error))?;
-    let others = (1..CONNECTIONS_PER_NODE).map(|_| connect_lazy(dial_address, host, Arc::clone(tls), &options));
+    let others = (1..CONNECTIONS_PER_NODE)
+        .map(|_| connect_lazy(dial_address, host, Arc::clone(tls), &options));
     let others = others.collect::<Result<_, _>>().map_err(|error| text(&error))?;
     Ok((first, others))
 }

@@ -148,7 +148,8 @@ impl GatewayTransport {
         untrusted_count: &AtomicUsize,
         failure: Status,
     ) -> Status {
-        let Some(untrusted) = diagnostics::untrusted_error(self.servers.address(server_index), &failure)
+        let Some(untrusted) =
+            diagnostics::untrusted_error(self.servers.address(server_index), &failure)
         else {
             untrusted_count.store(0, Ordering::Relaxed);
             return failure;

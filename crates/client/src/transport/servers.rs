@@ -195,7 +195,8 @@ impl Servers {
     pub(super) fn switch_from(&self, index: usize) {
         let next = (index + 1) % self.servers.len();
         // If another call has already failed over, its choice stays.
-        let _ = self.current_index.compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
+        let _ =
+            self.current_index.compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 }
 
@@ -211,7 +212,12 @@ pub(super) fn server_time(rejection: &Status) -> Option<u64> {
 
 /// Returns an error that blames the gateway's clock, if it is further from the cluster's time than this machine's. All
 /// times are in Unix milliseconds.
-pub(super) fn wrong_clock(address: &str, server: u64, local_ms: u64, cluster: u64) -> Option<Status> {
+pub(super) fn wrong_clock(
+    address: &str,
+    server: u64,
+    local_ms: u64,
+    cluster: u64,
+) -> Option<Status> {
     let skew = server.abs_diff(cluster);
     if cluster == 0 || skew <= local_ms.abs_diff(cluster) {
         return None;

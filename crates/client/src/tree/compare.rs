@@ -130,8 +130,13 @@ mod tests {
         use Verdict::{Attributes, Content, OtherKind, Same};
         const SECOND: i64 = 1_000_000_000;
         let template = LocalDir::open(".".as_ref()).unwrap().stat_self().unwrap().stat;
-        let stat =
-            |kind, mode, mtime_ns, length| Stat { kind, mode, mtime_ns, length, ..template.clone() };
+        let stat = |kind, mode, mtime_ns, length| Stat {
+            kind,
+            mode,
+            mtime_ns,
+            length,
+            ..template.clone()
+        };
         let file = |mode, mtime_ns| stat(Kind::File, mode, mtime_ns, 10);
         let directory = |mode, mtime_ns| stat(Kind::Directory, mode, mtime_ns, 0);
         let link =

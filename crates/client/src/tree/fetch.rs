@@ -173,7 +173,11 @@ impl Fetcher {
         self.publish(target_dir, StagedEntry::directory(Arc::clone(&target_dir.dir), name)).await
     }
 
-    async fn publish(&self, target_dir: &TargetDir, staged: StagedEntry) -> Result<(), ClientError> {
+    async fn publish(
+        &self,
+        target_dir: &TargetDir,
+        staged: StagedEntry,
+    ) -> Result<(), ClientError> {
         let (reply, mut result) = oneshot::channel();
         let waiting = || self.waiting.lock();
         waiting().entry(target_dir.dir.device()).or_default().push((staged, reply));

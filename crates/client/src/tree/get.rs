@@ -165,7 +165,8 @@ impl Walk {
                 }
                 frames.push(frame);
             } else if let Some((found, local_target, display_path)) = frame.subdirectories.pop() {
-                let child_frame = self.enter(&frame.into, &found, local_target, &display_path).await;
+                let child_frame =
+                    self.enter(&frame.into, &found, local_target, &display_path).await;
                 frames.push(frame);
                 frames.extend(child_frame.map_err(|error| self.fail(display_path, error)));
             } else if let Err(error) = frame.into.close().await {
@@ -214,7 +215,12 @@ impl Walk {
                 }
                 compared => {
                     fetcher
-                        .fetch((&found, &display_path), (&into, local_target.spelling), compared, permit)
+                        .fetch(
+                            (&found, &display_path),
+                            (&into, local_target.spelling),
+                            compared,
+                            permit,
+                        )
                         .await
                 }
             };

@@ -83,7 +83,8 @@ impl Session {
             progress,
             uploader,
             in_flight: InFlight::new(FILES_IN_FLIGHT),
-            frames: [Frame { path, below, remote_path, remote: directory, is_entered: true }].into(),
+            frames: [Frame { path, below, remote_path, remote: directory, is_entered: true }]
+                .into(),
             report: TreeReport::default(),
             tasks: JoinSet::new(),
             fatal: None,
@@ -165,7 +166,9 @@ impl Walk {
             unusable.into_iter().for_each(|(path, error)| self.fail(path, error));
             for (local, existing) in entries {
                 let display_path = format!("{}/{}", remote_path.exact(), local.name.as_str());
-                if let Err(error) = self.entry((&parent, &remote_path, &below), local, existing).await {
+                if let Err(error) =
+                    self.entry((&parent, &remote_path, &below), local, existing).await
+                {
                     self.fail(display_path, error);
                 }
                 self.count_finished()?;
@@ -192,14 +195,19 @@ impl Walk {
             let remote = match live {
                 Some(found) => {
                     found.secret.keys()?;
-                    let not_a_directory = || ClientError::NotADirectory { what: remote_path.exact() };
+                    let not_a_directory =
+                        || ClientError::NotADirectory { what: remote_path.exact() };
                     let directory = found.directory().cloned().ok_or_else(not_a_directory)?;
                     let stat = self.session.metadata.describe(found)?;
-                    self.uploader.update_attributes(&remote_path, (&local.stat, local.disk), &stat).await?;
+                    self.uploader
+                        .update_attributes(&remote_path, (&local.stat, local.disk), &stat)
+                        .await?;
                     Remote::Existing(directory, false)
                 }
                 None => Remote::New(
-                    self.uploader.begin_directory(parent, &local, &remote_path, existing.as_ref()).await?,
+                    self.uploader
+                        .begin_directory(parent, &local, &remote_path, existing.as_ref())
+                        .await?,
                 ),
             };
             let below = below(parent_relative_path, local.name.as_str());

@@ -163,7 +163,9 @@ impl Session {
             kept: HashSet::new(),
             is_incomplete: false,
         };
-        let mut plan = Box::pin(compare::compare(&past_session, &current_session, &mut rollback_progress)).await?;
+        let mut plan =
+            Box::pin(compare::compare(&past_session, &current_session, &mut rollback_progress))
+                .await?;
         plan.missing.sort_by_key(|item| item.path.names().len());
         if current_session.metadata.at() < start_revision {
             Box::pin(newer::mark_newer(self, &current_session, &mut plan)).await?;
@@ -301,7 +303,9 @@ impl Execution<'_> {
             let mut work = Vec::new();
             for (item, current_path) in batch {
                 let is_kept = is_incomplete || self.tally.kept.contains(&item.found.inode());
-                work.push(apply::remove(self.session, item, current_path, &self.linked, is_kept).boxed());
+                work.push(
+                    apply::remove(self.session, item, current_path, &self.linked, is_kept).boxed(),
+                );
             }
             let results = join_all(work).await;
             for ((item, _), result) in batch.iter().zip(results) {
@@ -323,7 +327,8 @@ impl Execution<'_> {
 
     /// Whether a path is at or below one that could not be linked.
     fn has_failed(&self, path: &RemotePath) -> bool {
-        !self.failed.is_empty() && path.prefixes().any(|prefix| self.failed.contains(&prefix.exact()))
+        !self.failed.is_empty()
+            && path.prefixes().any(|prefix| self.failed.contains(&prefix.exact()))
     }
 }
 

@@ -114,7 +114,9 @@ impl Uploader {
     ) -> Result<NewDirectory, ClientError> {
         let (mode, mtime_ns) = attributes_of(&local.stat, local.disk);
         let mut requested = None;
-        if let Some(name) = remote_path.names().last().filter(|_| !self.session.must_resolve(parent, None)) {
+        if let Some(name) =
+            remote_path.names().last().filter(|_| !self.session.must_resolve(parent, None))
+        {
             let previous = tombstone.map(|tombstone| tombstone.hash);
             let (directory, op) =
                 self.session.new_directory(parent, name, previous, mode, mtime_ns);
@@ -139,20 +141,30 @@ impl Uploader {
                 Err(
                     Rejection::Conflict { .. } | Rejection::AccessChanged | Rejection::KeysStale,
                 ) => {}
-                Err(rejection) => return Err(ClientError::rejected(rejection, &remote_path.exact())),
+                Err(rejection) => {
+                    return Err(ClientError::rejected(rejection, &remote_path.exact()));
+                }
             }
         }
         // Falls back to the regular `mkdir` path, which rotates keys as needed.
-        let located =
-            self.session.within_parent(&remote_path, &parent).locate_to_link(&remote_path, nothing()).await?;
+        let located = self
+            .session
+            .within_parent(&remote_path, &parent)
+            .locate_to_link(&remote_path, nothing())
+            .await?;
         Ok((self.session.make_directory(located, &remote_path, true, attributes).await?, false))
     }
 
     /// Returns the attributes of an existing root directory, or `None` for a home or share root, whose attributes are
     /// left unchanged.
-    pub(super) async fn root_stat(&self, remote_path: &RemotePath) -> Result<Option<Stat>, ClientError> {
+    pub(super) async fn root_stat(
+        &self,
+        remote_path: &RemotePath,
+    ) -> Result<Option<Stat>, ClientError> {
         match self.session.place(remote_path, attrs_and_head()).await? {
-            Place::Name(located) => self.session.metadata.describe(&located.live(remote_path)?).map(Some),
+            Place::Name(located) => {
+                self.session.metadata.describe(&located.live(remote_path)?).map(Some)
+            }
             _ => Ok(None),
         }
     }

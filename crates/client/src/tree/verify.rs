@@ -206,7 +206,8 @@ impl Verification {
         let connection = self.session.connection();
         let (revision, time_ms) = (connection.seen.revision(), connection.transport.local_ms());
         let seen = Observation { revision, time_ms, retention_ms: self.retention_ms };
-        let (mut updated_records, mut subfolders, mut listed) = (stored_records.clone(), Vec::new(), BTreeSet::new());
+        let (mut updated_records, mut subfolders, mut listed) =
+            (stored_records.clone(), Vec::new(), BTreeSet::new());
         let mut listing = Listing::of(Arc::clone(&folder.directory), attrs_and_head(), false, PAGE);
         let mut started = Instant::now();
         loop {
@@ -221,10 +222,14 @@ impl Verification {
                 None => listing.next_page_restarting(metadata).await?.unwrap_or_default(),
             };
             for found in page.iter().filter(|found| found.is_live()) {
-                if stored_records.get(&found.key.tag).is_none_or(|known| known.inode == found.inode()) {
+                if stored_records
+                    .get(&found.key.tag)
+                    .is_none_or(|known| known.inode == found.inode())
+                {
                     listed.insert(found.key.tag);
                 }
-                subfolders.extend(self.compare_entry(folder, found, seen, &mut updated_records).await?);
+                subfolders
+                    .extend(self.compare_entry(folder, found, seen, &mut updated_records).await?);
             }
             if only_tag.is_some() || listing.ended {
                 break;
@@ -234,7 +239,9 @@ impl Verification {
                 started = Instant::now();
             }
         }
-        let is_gone = |tag: &NameTag| !listed.contains(tag) && only_tag.is_none_or(|only_tag| only_tag == *tag);
+        let is_gone = |tag: &NameTag| {
+            !listed.contains(tag) && only_tag.is_none_or(|only_tag| only_tag == *tag)
+        };
         for (tag, record) in stored_records.iter().filter(|(tag, _)| is_gone(tag)) {
             // A replacement is recorded only once the loss of its predecessor is explained.
             let replacement =

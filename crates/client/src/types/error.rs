@@ -27,48 +27,30 @@ const OUT_OF_SPACE: &str = "the cluster is out of space";
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ClientError {
     #[error("{what} does not exist")]
-    NotFound {
-        what: String,
-    },
+    NotFound { what: String },
     #[error("the state of an item at that time was purged; `coffer versions` lists what is kept")]
     Purged,
     #[error("the user {name} does not exist")]
-    UnknownUser {
-        name: String,
-    },
+    UnknownUser { name: String },
     #[error("{what} already exists")]
-    Exists {
-        what: String,
-    },
+    Exists { what: String },
     #[error("{what} was modified concurrently; check its current state and try again")]
-    Conflict {
-        what: String,
-    },
+    Conflict { what: String },
     #[error("permission denied: {what}")]
     Denied {
         /// The path or action that was denied.
         what: String,
     },
     #[error("{what} is not empty; empty it first or remove it recursively")]
-    NotEmpty {
-        what: String,
-    },
+    NotEmpty { what: String },
     #[error("{what} is a directory")]
-    IsADirectory {
-        what: String,
-    },
+    IsADirectory { what: String },
     #[error("cannot move or remove home directory {what}; move or remove its contents instead")]
-    IsAHome {
-        what: String,
-    },
+    IsAHome { what: String },
     #[error("{what} is not a directory")]
-    NotADirectory {
-        what: String,
-    },
+    NotADirectory { what: String },
     #[error("{what} is not a regular file")]
-    NotAFile {
-        what: String,
-    },
+    NotAFile { what: String },
     #[error("invalid name {name:?}: {why}")]
     InvalidName {
         name: String,
@@ -88,22 +70,16 @@ pub enum ClientError {
         rule: &'static str,
     },
     #[error("cannot move {what} to another home directory; copy it and remove the original")]
-    CrossHome {
-        what: String,
-    },
+    CrossHome { what: String },
     #[error("cannot move or copy {what} into itself")]
-    IntoItself {
-        what: String,
-    },
+    IntoItself { what: String },
     #[error("{what} would exceed the maximum directory depth")]
     TooDeep {
         /// The path to be created.
         what: String,
     },
     #[error("the name {name} is taken; choose another")]
-    NameTaken {
-        name: String,
-    },
+    NameTaken { name: String },
     #[error(
         "registration requires a valid, unused invite; ask the cluster's administrator for one"
     )]
@@ -168,17 +144,11 @@ pub enum ClientError {
         is_about_log: bool,
     },
     #[error("cluster identity has changed: {why}")]
-    WrongCluster {
-        why: String,
-    },
+    WrongCluster { why: String },
     #[error("too few storage nodes stored the data: {what}; nothing was committed, try again")]
-    NotDurable {
-        what: String,
-    },
+    NotDurable { what: String },
     #[error("data is missing: {what}. If this persists, contact your administrator")]
-    DataMissing {
-        what: String,
-    },
+    DataMissing { what: String },
     #[error("quota exceeded; ask an administrator to raise it")]
     QuotaExceeded {
         /// The user or group whose home is full, if the operation names a path.
@@ -190,10 +160,7 @@ pub enum ClientError {
         detail: String,
     },
     #[error("cannot connect to {server}: {why}")]
-    Connect {
-        server: String,
-        why: String,
-    },
+    Connect { server: String, why: String },
     #[error("cannot {doing} {}: {why}", shown(path))]
     Local {
         /// The failed action, as a verb.
@@ -208,18 +175,14 @@ pub enum ClientError {
         why: String,
     },
     #[error("{} changed while it was being read; upload it again", shown(path))]
-    SourceChanged {
-        path: PathBuf,
-    },
+    SourceChanged { path: PathBuf },
     #[error("{what}; upgrade Coffer")]
     Newer {
         /// The data that requires a newer release.
         what: String,
     },
     #[error("{what} is not supported")]
-    Unsupported {
-        what: String,
-    },
+    Unsupported { what: String },
     #[error(transparent)]
     Proposal(#[from] ProposalError),
     #[error(
@@ -232,9 +195,7 @@ pub enum ClientError {
          a separate channel for the output of `coffer fingerprint`, and compare it with `coffer fingerprint \
          {name}`"
     )]
-    KeyChanged {
-        name: String,
-    },
+    KeyChanged { name: String },
     #[error("the server rejected the request: {detail}")]
     Refused {
         /// The server's message.

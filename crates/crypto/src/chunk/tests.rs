@@ -248,7 +248,10 @@ fn chunked_encryption_agrees_with_wycheproof() {
         let decrypted = decrypted.and_then(|key| open_message(key, &context, &sealed));
         if test["result"] == "valid" {
             let (decrypted, key) = (decrypted.unwrap(), key.as_ref().unwrap());
-            assert_eq!(decrypted.len(), usize::try_from(test["msgLength"].as_u64().unwrap()).unwrap());
+            assert_eq!(
+                decrypted.len(),
+                usize::try_from(test["msgLength"].as_u64().unwrap()).unwrap()
+            );
             assert_eq!(sha512(&decrypted), text(test, "msgSha512"), "{index}");
             let salt = sealed.first_chunk().unwrap();
             assert!(seal_message(key, &context, salt, &decrypted) == sealed, "{index}");

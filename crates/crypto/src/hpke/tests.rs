@@ -28,7 +28,8 @@ fn member_decrypts_vault_key() {
     let member = HpkeSecret::generate();
     let sealed = seal_vault_key(&member.public_key(), &context(), &directory(7)).unwrap();
     assert_eq!(sealed.len(), SEALED_VAULT_KEY_BYTES);
-    let decrypted = open_vault_key(&member, &context(), &commitment(&directory(7)), &sealed).unwrap();
+    let decrypted =
+        open_vault_key(&member, &context(), &commitment(&directory(7)), &sealed).unwrap();
     assert!(*decrypted.to_plaintext() == *directory(7).to_plaintext());
 }
 
@@ -49,7 +50,10 @@ fn vault_key_is_bound_to_recipient_and_context() {
         );
     }
     let non_member = HpkeSecret::generate();
-    assert_eq!(open_error(&non_member, &context(), &expected, &sealed), Some(CryptoError::Tampered));
+    assert_eq!(
+        open_error(&non_member, &context(), &expected, &sealed),
+        Some(CryptoError::Tampered)
+    );
     for position in 0..sealed.len() {
         let mut tampered = sealed.clone();
         tampered[position] ^= 1;
@@ -60,7 +64,10 @@ fn vault_key_is_bound_to_recipient_and_context() {
     }
     for length in [0, 31, 32, 48, sealed.len() - 1] {
         let truncated = &sealed[..length];
-        assert_eq!(open_error(&member, &context(), &expected, truncated), Some(CryptoError::Tampered));
+        assert_eq!(
+            open_error(&member, &context(), &expected, truncated),
+            Some(CryptoError::Tampered)
+        );
     }
 }
 

@@ -81,7 +81,8 @@ fn substituted_keyring_fails_verification() {
 #[test]
 fn swapped_parts_are_rejected() {
     let code = RecoveryCode::generate();
-    let (first, second) = (sealed(&Keyring::generate(), &code), sealed(&Keyring::generate(), &code));
+    let (first, second) =
+        (sealed(&Keyring::generate(), &code), sealed(&Keyring::generate(), &code));
     let rejected = |keyring: &SealedKeyring, owner: &KeyringOwner| {
         keyring.open_with_password(owner, &export_key(1)).err() == Some(CryptoError::Tampered)
             && keyring.open_with_recovery(owner, &code).err() == Some(CryptoError::Tampered)

@@ -120,7 +120,8 @@ fn foreign_record_looks_like_wrong_password() {
     let server = Server::new();
     let (alice, bob) = (identity("alice"), identity("bob"));
     let (record, _) = register(&server, &alice, "secret");
-    let in_other_cluster = LoginIdentity { cluster: ClusterId::from_bytes([9; 32]), ..alice.clone() };
+    let in_other_cluster =
+        LoginIdentity { cluster: ClusterId::from_bytes([9; 32]), ..alice.clone() };
     for (record, client_side, server_side) in [
         (None, &alice, &alice),
         (Some(&record), &in_other_cluster, &alice),

@@ -84,8 +84,9 @@ fn non_canonical_name_is_rejected() {
         plaintext.resize(length, 0);
         plaintext
     };
-    let open =
-        |plaintext: &[u8]| secret.open_name(&context(), &seal(plaintext), &secret.name_tag(&file_name));
+    let open = |plaintext: &[u8]| {
+        secret.open_name(&context(), &seal(plaintext), &secret.name_tag(&file_name))
+    };
     assert_eq!(open(&padded(b"\x04mine", 32)), Ok(file_name.clone()));
     for plaintext in [
         padded(b"\x04mine", 64),

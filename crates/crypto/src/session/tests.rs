@@ -61,7 +61,10 @@ fn public_parts(secrets: &SessionSecrets) -> impl PartialEq + std::fmt::Debug + 
 fn session_file_round_trips() {
     let secrets = secrets();
     let bytes = secrets.to_secret_bytes();
-    assert_eq!(public_parts(&SessionSecrets::from_secret_bytes(&bytes).unwrap()), public_parts(&secrets));
+    assert_eq!(
+        public_parts(&SessionSecrets::from_secret_bytes(&bytes).unwrap()),
+        public_parts(&secrets)
+    );
     assert!(SessionSecrets::from_secret_bytes(&bytes[..70]).is_err());
     assert!(SessionSecrets::from_secret_bytes(&[]).is_err());
 }
@@ -100,7 +103,10 @@ fn gateway_session_requires_its_token() {
     }
     assert_eq!(open_error(&token, &CLUSTER, &[]), Some(CryptoError::Tampered));
     let with_unknown_version = [&[2], &sealed[1..]].concat();
-    assert!(matches!(open_error(&token, &CLUSTER, &with_unknown_version), Some(CryptoError::Malformed(_))));
+    assert!(matches!(
+        open_error(&token, &CLUSTER, &with_unknown_version),
+        Some(CryptoError::Malformed(_))
+    ));
 }
 
 #[test]

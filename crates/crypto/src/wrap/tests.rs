@@ -94,7 +94,11 @@ fn wrap_kinds_are_not_interchangeable() {
             key.unwrap_previous(&previous(), wrap).is_ok(),
         ];
         for (unwrap_kind, unwrapped) in unwrapped.into_iter().enumerate() {
-            assert_eq!(unwrapped, unwrap_kind == wrap_kind, "wrap {wrap_kind} in slot {unwrap_kind}");
+            assert_eq!(
+                unwrapped,
+                unwrap_kind == wrap_kind,
+                "wrap {wrap_kind} in slot {unwrap_kind}"
+            );
         }
     }
 }

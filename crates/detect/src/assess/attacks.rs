@@ -63,7 +63,11 @@ impl Attack {
     }
 }
 
-pub(super) fn schedule(attacks_per_scenario: u32, period: Range<u64>, random: &mut Random) -> Vec<Scheduled> {
+pub(super) fn schedule(
+    attacks_per_scenario: u32,
+    period: Range<u64>,
+    random: &mut Random,
+) -> Vec<Scheduled> {
     let all = scenarios().flat_map(|scenario| (0..attacks_per_scenario).map(move |_| scenario));
     all.map(|scenario| Scheduled { scenario, begin_ms: random.uniform(period.clone()) }).collect()
 }
@@ -179,7 +183,11 @@ fn above(
             let min_files = thresholds.mass_change_files;
             actor.act(Kind::Login, Vec::new());
             if random.chance(0.25) {
-                actor.remove_trees(random.size(4, 25), (min_files / 4 + 1, min_files.max(1000)), random);
+                actor.remove_trees(
+                    random.size(4, 25),
+                    (min_files / 4 + 1, min_files.max(1000)),
+                    random,
+                );
             } else {
                 let per_minute = random.size(min_files.div_ceil(10), min_files.max(30_000));
                 actor.bulk(

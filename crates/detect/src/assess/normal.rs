@@ -33,7 +33,8 @@ impl Traffic {
     /// Removes the events before `end_ms` and returns them in time order.
     pub(super) fn take_until(&mut self, end_ms: u64) -> Vec<(Event, Source)> {
         self.0.sort_by_key(|(event, _)| event.time_ms);
-        let remaining = self.0.split_off(self.0.partition_point(|(event, _)| event.time_ms < end_ms));
+        let remaining =
+            self.0.split_off(self.0.partition_point(|(event, _)| event.time_ms < end_ms));
         std::mem::replace(&mut self.0, remaining)
     }
 }
@@ -221,7 +222,9 @@ impl User {
         }
         traffic.extend(actor.events, Source::Activity("office work"));
         for (name, times_a_year, is_for_developers, play) in OCCASIONAL_ACTIVITIES {
-            if (self.is_developer || !is_for_developers) && random.yearly(times_a_year * WORKDAY_FACTOR) {
+            if (self.is_developer || !is_for_developers)
+                && random.yearly(times_a_year * WORKDAY_FACTOR)
+            {
                 let mut actor = Actor::new(
                     self.id,
                     network,

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::subject::{Id, Network, mix, high_bits};
+use crate::subject::{Id, Network, high_bits, mix};
 
 pub(super) struct Random {
     seed: u64,

@@ -101,7 +101,11 @@ impl Planned {
     pub(crate) fn min_moves_from(&self, before: &Self) -> u64 {
         let load_before = loads(&before.layout, &self.nodes);
         let load_after = loads(&self.layout, &self.nodes);
-        load_after.iter().zip(load_before).map(|(load_after, load_before)| load_after.saturating_sub(load_before)).sum()
+        load_after
+            .iter()
+            .zip(load_before)
+            .map(|(load_after, load_before)| load_after.saturating_sub(load_before))
+            .sum()
     }
 
     pub(crate) fn moves_from(&self, before: &Self) -> u64 {

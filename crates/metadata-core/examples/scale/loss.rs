@@ -129,7 +129,8 @@ fn pairs(set: &[usize]) -> impl Iterator<Item = (usize, usize)> + '_ {
 pub(crate) fn rate(cuts: &BTreeSet<Vec<Part>>, times: &Times) -> f64 {
     let last = |cut: &Vec<Part>, index: usize| {
         let others = cut.iter().enumerate().filter(|(other, _)| *other != index);
-        times.rate(cut[index]) * others.map(|(_, part)| times.unavailability(*part)).product::<f64>()
+        times.rate(cut[index])
+            * others.map(|(_, part)| times.unavailability(*part)).product::<f64>()
     };
     cuts.iter().map(|cut| (0..cut.len()).map(|index| last(cut, index)).sum::<f64>()).sum()
 }

@@ -180,7 +180,8 @@ impl Run {
         let window = |partitions: u32| {
             DETECTION_HOURS + f64::from(partitions) * copy_bytes / REPAIR_BYTES_PER_SECOND / 3600.0
         };
-        let (in_place_times, spread_times) = (times(node_in_place, zone_in_place), times(node_spread, zone_spread));
+        let (in_place_times, spread_times) =
+            (times(node_in_place, zone_in_place), times(node_spread, zone_spread));
         let fewest_first = placement.rate_fewest_first(&in_place_times, window);
         Self {
             count,
@@ -198,7 +199,9 @@ impl Run {
             in_place_fewest_first: annual_probability(fewest_first),
             in_place_zones: annual_probability(fewest_first + rate(&zone_cuts, &in_place_times)),
             spread: annual_probability(rate(&node_cuts, &spread_times)),
-            spread_zones: annual_probability(rate(&node_cuts, &spread_times) + rate(&zone_cuts, &spread_times)),
+            spread_zones: annual_probability(
+                rate(&node_cuts, &spread_times) + rate(&zone_cuts, &spread_times),
+            ),
         }
     }
 

@@ -16,8 +16,10 @@ pub(crate) fn simulate(cuts: &BTreeSet<Vec<Part>>, times: &Times, count: u64, se
     let mut rng = SplitMix64(seed);
     // Future failures. Times are integer millionths of an hour, so that they are `Ord`.
     let ticks = |hours: f64| (hours * 1e6) as u64;
-    let mut losses: BinaryHeap<Reverse<(u64, Part)>> =
-        cuts_by_part.keys().map(|part| Reverse((ticks(rng.life(times.of(*part).0)), *part))).collect();
+    let mut losses: BinaryHeap<Reverse<(u64, Part)>> = cuts_by_part
+        .keys()
+        .map(|part| Reverse((ticks(rng.life(times.of(*part).0)), *part)))
+        .collect();
     let mut repaired_at: BTreeMap<Part, u64> = BTreeMap::new();
     let mut loss_count = 0;
     while let Some(Reverse((now, part))) = losses.pop() {
@@ -25,7 +27,8 @@ pub(crate) fn simulate(cuts: &BTreeSet<Vec<Part>>, times: &Times, count: u64, se
         let repaired = now + ticks(repair);
         repaired_at.insert(part, repaired);
         let is_down = |other: &Part| repaired_at.get(other).is_some_and(|repaired| *repaired > now);
-        loss_count += cuts_by_part[&part].iter().filter(|cut| cut.iter().all(is_down)).count() as u64;
+        loss_count +=
+            cuts_by_part[&part].iter().filter(|cut| cut.iter().all(is_down)).count() as u64;
         if loss_count >= count {
             return loss_count as f64 / (now as f64 / 1e6);
         }

@@ -10,8 +10,8 @@ use coffer_model::object::{EntryKey, EntryLeaf, EntryState};
 use crate::apply::ops::history::{archive_entry, versions_of};
 use crate::apply::pending_purge;
 use crate::state::{
-    EntryHistory, InodeState, IntervalBound, OpRef, Row, after_prefix, entry_key, previous_name_key,
-    load, meta, parse, trash_by_home_key, trash_key,
+    EntryHistory, InodeState, IntervalBound, OpRef, Row, after_prefix, entry_key, load, meta,
+    parse, previous_name_key, trash_by_home_key, trash_key,
 };
 use crate::tables::{Overlay, Table, TableError, Tables};
 

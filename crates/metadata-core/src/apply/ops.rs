@@ -170,7 +170,8 @@ impl<T: Tables> Step<'_, '_, T> {
     fn permitted(&self, location: Location, needed: Role) -> Result<Location, OpError> {
         let author = self.context.header.principal;
         let is_cited = |vault: &InodeId| self.context.cited.contains(vault);
-        let Lists { lists, is_truncated } = access::lists(self.tables, author, &location, is_cited)?;
+        let Lists { lists, is_truncated } =
+            access::lists(self.tables, author, &location, is_cited)?;
         let has_role = |lists: &[AccessList]| {
             highest_role(&authorize::access(author, lists, self.context.time)) >= Some(needed)
         };
@@ -178,7 +179,8 @@ impl<T: Tables> Step<'_, '_, T> {
             return Ok(location);
         }
         // If an access list that the bundle does not reference grants the role, the client must retry with that list.
-        if is_truncated && has_role(&access::lists(self.tables, author, &location, |_| true)?.lists) {
+        if is_truncated && has_role(&access::lists(self.tables, author, &location, |_| true)?.lists)
+        {
             return Err(Rejection::AccessChanged.into());
         }
         Err(Rejection::Denied.into())
@@ -234,7 +236,10 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Loads the live entry that `change` replaces, and checks its expected hash.
-    fn load_live_entry(&self, change: &Change<EntryKey, EntryLeaf>) -> Result<Row<EntryLeaf>, OpError> {
+    fn load_live_entry(
+        &self,
+        change: &Change<EntryKey, EntryLeaf>,
+    ) -> Result<Row<EntryLeaf>, OpError> {
         let row = history::current_entry(self.tables, &change.key)?;
         expect(Object::Entry(change.key), row.as_ref(), change.expected)?;
         row.filter(|row| row.leaf.state == EntryState::Live)
@@ -266,7 +271,12 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// Unlinks an inode from the directory at `location`, and moves it to the trash. `began` is the op that linked it.
-    fn unlink(&mut self, inode: &InodeId, location: &Location, began: OpRef) -> Result<(), OpError> {
+    fn unlink(
+        &mut self,
+        inode: &InodeId,
+        location: &Location,
+        began: OpRef,
+    ) -> Result<(), OpError> {
         self.count_restricted(inode, Some(location), None)?;
         let mut state = inode_state(self.tables, inode)?.ok_or(Rejection::NotFound)?;
         state.linked = false;

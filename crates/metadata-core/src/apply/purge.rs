@@ -26,8 +26,8 @@ use crate::retention::rules::{gap_key, record_gap, rule_key};
 use crate::retention::scope::{may_purge, requested_period};
 use crate::state::{
     ATTRS_TAG, CORE_VERSION_RETENTION, InodeState, OpRef, PendingPurge, Row, Usage, access_key,
-    after_prefix, continuity_key, entry_key, former_key, parse_previous_name_key, load, meta, parse,
-    trash_by_home_key, trash_key,
+    after_prefix, continuity_key, entry_key, former_key, load, meta, parse,
+    parse_previous_name_key, trash_by_home_key, trash_key,
 };
 use crate::tables::{Overlay, Rows, Table, TableError, Tables};
 

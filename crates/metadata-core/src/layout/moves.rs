@@ -267,7 +267,8 @@ impl Plan {
         let mut first_counts = vec![0; self.zones.len()];
         let mut unassigned = Vec::new();
         for (partition, row) in self.rows.iter_mut().enumerate() {
-            let has_capacity = |node: usize| first_counts[node] < self.loads[node] / self.replicas.max(1);
+            let has_capacity =
+                |node: usize| first_counts[node] < self.loads[node] / self.replicas.max(1);
             let previous = before[partition].first().filter(|node| has_capacity(**node));
             match previous.and_then(|node| row.iter().position(|at| at == node)) {
                 Some(position) => {

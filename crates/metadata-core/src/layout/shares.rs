@@ -44,9 +44,15 @@ pub(super) fn shares(demand: &Demand<'_>) -> Vec<usize> {
     let mut shares = vec![0; demand.weights.len()];
     for (members, wanted) in zones.iter().zip(zone_targets) {
         let level = demand.highest_level(|level| filled(members, level) <= wanted);
-        let mut node_targets: Vec<usize> = members.iter().map(|index| demand.share_at(*index, level)).collect();
+        let mut node_targets: Vec<usize> =
+            members.iter().map(|index| demand.share_at(*index, level)).collect();
         let held: Vec<usize> = members.iter().map(|index| demand.held[*index]).collect();
-        distribute_remainder(&mut node_targets, &vec![demand.partitions; members.len()], &held, wanted);
+        distribute_remainder(
+            &mut node_targets,
+            &vec![demand.partitions; members.len()],
+            &held,
+            wanted,
+        );
         for (index, share) in members.iter().zip(node_targets) {
             shares[*index] = share;
         }

@@ -44,7 +44,6 @@ fn layout_requires_at_least_one_node() {
     assert!(first(&[]).is_err());
 }
 
-
 /// A layout with 2^10 partitions, to keep the tests fast.
 fn small_layout(nodes: &[StorageNode]) -> Layout {
     first_of(10, nodes).expect("there are nodes")
@@ -108,14 +107,23 @@ fn check(current: &Layout, nodes: &[StorageNode]) -> Layout {
         assert_eq!(replica_zones.len(), copies);
         replica_zones.sort_unstable();
         replica_zones.dedup();
-        assert_eq!(replica_zones.len(), copies.min(zones.len()), "partition {}", partition.number());
+        assert_eq!(
+            replica_zones.len(),
+            copies.min(zones.len()),
+            "partition {}",
+            partition.number()
+        );
     }
     let partitions = layout.partitions().count();
     let loads = loads(&layout, nodes);
     for (index, expected) in expected(nodes, partitions).iter().enumerate() {
         let deviation = (loads[index] as f64 - expected).abs();
         let tolerance = nodes.len() as f64 + partitions as f64 / 100.0;
-        assert!(deviation <= tolerance, "node {index} holds {} of {expected}: {nodes:?}", loads[index]);
+        assert!(
+            deviation <= tolerance,
+            "node {index} holds {} of {expected}: {nodes:?}",
+            loads[index]
+        );
     }
     layout
 }
@@ -138,7 +146,8 @@ fn min_moves(current: &Layout, next: &Layout, nodes: &[StorageNode]) -> usize {
     let (first_partition, first_zone) = (2 + nodes.len(), 2 + nodes.len() + partitions.len());
     let mut flow = Flow::new(first_zone + partitions.len() * names.len());
     let loads = loads(next, nodes).into_iter().enumerate();
-    let node_edges: Vec<usize> = loads.map(|(index, load)| flow.edge(0, 2 + index, load, 0)).collect();
+    let node_edges: Vec<usize> =
+        loads.map(|(index, load)| flow.edge(0, 2 + index, load, 0)).collect();
     for (number, partition) in partitions.iter().enumerate() {
         let partition_edge = flow.edge(first_partition + number, 1, copies, 0);
         for zone in 0..names.len() {

@@ -84,7 +84,9 @@ impl FoundVault {
         let now = log_time(tables)?;
         let is_unexpired = |until: Option<LogTime>| until.is_none_or(|until| until > now);
         let direct_grant = members.iter().find(|member| member.principal == user);
-        let mut highest = direct_grant.filter(|direct_grant| is_unexpired(direct_grant.until)).map(|direct_grant| direct_grant.role);
+        let mut highest = direct_grant
+            .filter(|direct_grant| is_unexpired(direct_grant.until))
+            .map(|direct_grant| direct_grant.role);
         let mut found =
             FoundKeys { sealed: sealed_to(&user).unwrap_or_default(), ..Default::default() };
         for group in self.groups.iter().filter(|group| is_unexpired(group.until)) {
@@ -266,7 +268,8 @@ pub fn shared_with(
         // Deleted vaults are omitted.
         let location = crate::apply::tree::locate_live(tables, &vault, None).ok();
         let exists = location.is_some();
-        let owns = location.map_or(Ok(false), |location| access::owns(tables, caller, &location.home))?;
+        let owns =
+            location.map_or(Ok(false), |location| access::owns(tables, caller, &location.home))?;
         let is_visible = is_member
             || owns
             || matches!(reader(tables, caller, &vault), Ok(Reader { role: Role::Admin, .. }));

@@ -48,7 +48,8 @@ pub fn list(
                 found.vault = found.vault.filter(|_| !is_hidden);
                 entries.push(found);
                 if entries.len() == limit {
-                    let has_more = !rows_after(tables, directory, Some(&tag), 1, deleted)?.0.is_empty();
+                    let has_more =
+                        !rows_after(tables, directory, Some(&tag), 1, deleted)?.0.is_empty();
                     return Ok((entries, has_more.then_some(tag)));
                 }
             }

@@ -45,14 +45,18 @@ impl Holding {
             payload: Vec::new(),
             time: end.time,
         };
-        let (other_end, first) = (entry_history.other_end.map(found_end), entry_history.first.map(found_end));
+        let (other_end, first) =
+            (entry_history.other_end.map(found_end), entry_history.first.map(found_end));
         let is_live = row.leaf.state == EntryState::Live;
         let row_leaf = found(row);
         let (began, ended) = match other_end {
             other_end if is_live => (row_leaf, other_end),
             Some(began) => {
                 let payload = row_leaf.payload.clone();
-                (FoundLeaf { payload, ..began }, Some(FoundLeaf { payload: Vec::new(), ..row_leaf }))
+                (
+                    FoundLeaf { payload, ..began },
+                    Some(FoundLeaf { payload: Vec::new(), ..row_leaf }),
+                )
             }
             // A tombstone that has not been migrated yet.
             None => (row_leaf.clone(), Some(FoundLeaf { payload: Vec::new(), ..row_leaf })),
@@ -128,7 +132,9 @@ pub fn holdings(
         return Ok((Vec::new(), None));
     }
     let mut intervals = intervals_before(tables, key, before, limit + 1)?;
-    intervals.retain(|intervals| intervals.ended.as_ref().is_none_or(|ended| ended.at.sequence >= since));
+    intervals.retain(|intervals| {
+        intervals.ended.as_ref().is_none_or(|ended| ended.at.sequence >= since)
+    });
     let has_more = intervals.len() > limit;
     intervals.truncate(limit);
     let next = intervals.last().filter(|_| has_more).map(|last| last.began_at());
@@ -164,7 +170,11 @@ pub(super) fn intervals_before(
 }
 
 /// The inode to which a name pointed at a revision, unless it was purged.
-fn interval_at(tables: &impl Tables, key: &EntryKey, at: u64) -> Result<Option<Holding>, TableError> {
+fn interval_at(
+    tables: &impl Tables,
+    key: &EntryKey,
+    at: u64,
+) -> Result<Option<Holding>, TableError> {
     let before = OpRef { sequence: at, index: 0 };
     let last = intervals_before(tables, key, Some(before), 1)?.into_iter().next();
     let Some(last) = last.filter(|last| last.was_live_at(at)) else { return Ok(None) };

@@ -6,7 +6,7 @@ use coffer_model::access::Member;
 use coffer_model::id::{InodeId, PrincipalId};
 
 use super::past::load_inode_state;
-use super::trash::{last_name, last_live_entry};
+use super::trash::{last_live_entry, last_name};
 use super::{FoundEntry, QueryError, Want, is_denied, readable};
 use crate::access::{members_of, owner, owns, shared_vault, vaults_listing};
 use crate::apply::OpError;

@@ -109,7 +109,9 @@ pub fn history_size(
 
 fn has_history(tables: &impl Tables, inode: &InodeId) -> Result<bool, TableError> {
     let (inode_key, attrs) = (inode.as_bytes().as_slice(), attrs_prefix(inode));
-    for (table, prefix) in [(Table::Versions, inode_key), (Table::Former, &attrs), (Table::Staged, inode_key)] {
+    for (table, prefix) in
+        [(Table::Versions, inode_key), (Table::Former, &attrs), (Table::Staged, inode_key)]
+    {
         if !tables.scan(table, prefix, &after_prefix(prefix), 1)?.is_empty() {
             return Ok(true);
         }
@@ -125,8 +127,9 @@ fn current_bytes(
 ) -> Result<u64, TableError> {
     let head: Option<Row<HeadLeaf>> = load(tables, Table::Heads, inode.as_bytes())?;
     let inode_key = inode.as_bytes();
-    let names =
-        1 + tables.scan(Table::LeftNames, inode_key, &after_prefix(inode_key), LEFT_NAMES_MAX)?.len() as u64;
+    let names = 1 + tables
+        .scan(Table::LeftNames, inode_key, &after_prefix(inode_key), LEFT_NAMES_MAX)?
+        .len() as u64;
     let mut bytes = ENTRY_BYTES * names + head.as_ref().map_or(0, |head| head.payload.len() as u64);
     let mut unread: Vec<Hash> = head.and_then(|head| head.leaf.root).into_iter().collect();
     while let Some(hash) = unread.pop() {

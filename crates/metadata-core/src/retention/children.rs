@@ -38,7 +38,8 @@ pub(crate) fn children(
         after_prefix(&entry_key(&EntryKey { directory, tag: ATTRS_TAG })).max(prefix.clone());
     let (mut items, mut rows_left) = (Vec::new(), PAGE_ROWS);
     for (number, table) in (0u8..).zip(TABLES).skip(usize::from(first)) {
-        let rows = tables.scan(table, from.max(&first_name_key), &after_prefix(&prefix), rows_left)?;
+        let rows =
+            tables.scan(table, from.max(&first_name_key), &after_prefix(&prefix), rows_left)?;
         for (key, value) in &rows {
             let row: Row<EntryLeaf> = parse(table, value)?;
             let inode = row.leaf.inode;

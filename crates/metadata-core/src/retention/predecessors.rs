@@ -14,7 +14,7 @@ use crate::apply::ops::history::current_entry;
 use crate::query::{Holding, core_version, last_name};
 use crate::state::{
     CORE_VERSION_CONTINUITY, Event, InodeState, OpRef, Row, after_prefix, entry_key, former_key,
-    parse_previous_name_key, load, parse,
+    load, parse, parse_previous_name_key,
 };
 use crate::tables::{Table, TableError, Tables};
 
@@ -159,7 +159,8 @@ fn name_status(tables: &impl Tables, inode: &InodeId) -> Result<NameStatus, Tabl
         return Ok(NameStatus::Purged);
     };
     let (is_replaced, interval) = (row.leaf.state == EntryState::Live, Holding::of(row)?);
-    let Some(ended) = interval.ended.as_ref().map(|end| Event { at: end.at, time: end.time }) else {
+    let Some(ended) = interval.ended.as_ref().map(|end| Event { at: end.at, time: end.time })
+    else {
         return Ok(NameStatus::Purged);
     };
     let saved = match state.kind {
@@ -181,8 +182,10 @@ fn original_of_backup(
     deleted: Event,
 ) -> Result<Option<(OpRef, EntryKey)>, TableError> {
     let inode_key = inode.as_bytes();
-    let previous_names = tables.scan(Table::LeftNames, inode_key, &after_prefix(inode_key), LEFT_NAMES_MAX)?;
-    let Some((key, _)) = previous_names.last().filter(|_| previous_names.len() < LEFT_NAMES_MAX) else {
+    let previous_names =
+        tables.scan(Table::LeftNames, inode_key, &after_prefix(inode_key), LEFT_NAMES_MAX)?;
+    let Some((key, _)) = previous_names.last().filter(|_| previous_names.len() < LEFT_NAMES_MAX)
+    else {
         return Ok(None);
     };
     let (began, name) = parse_previous_name_key(key)?;

@@ -149,7 +149,8 @@ impl Scan {
         for (key, value) in &rows {
             if table == Table::Versions {
                 let row: Row<HeadLeaf> = parse(table, value)?;
-                let is_removable = scope.may_prune(row.time, version_superseded_at(tables, &inode, &row)?);
+                let is_removable =
+                    scope.may_prune(row.time, version_superseded_at(tables, &inode, &row)?);
                 records.extend(is_removable.then_some(HistoryRecord::Version(row.leaf.version)));
             } else if table == Table::Former {
                 let row: Row<AttrsLeaf> = parse(table, value)?;

@@ -13,7 +13,9 @@ use crate::apply::pages::STEP_ROWS_MAX;
 use crate::apply::pending_purge::{self, due};
 use crate::apply::tree::try_locate;
 use crate::query::{Holding, is_suspended, last_name, log_time, policy};
-use crate::state::{Event, InodeState, OpRef, Row, after_prefix, parse_previous_name_key, load, parse};
+use crate::state::{
+    Event, InodeState, OpRef, Row, after_prefix, load, parse, parse_previous_name_key,
+};
 use crate::tables::{Table, TableError, Tables};
 
 /// The retention rules and purge requests that apply to one inode.
@@ -93,7 +95,8 @@ impl Scope {
         if scope.deleted.is_some_and(|deleted| Some(deleted.at) < scope.versions_request) {
             scope.versions_request = None;
         }
-        scope.is_purge_requested = scope.deleted.is_some_and(|it| Some(it.at) < scope.trash_request);
+        scope.is_purge_requested =
+            scope.deleted.is_some_and(|it| Some(it.at) < scope.trash_request);
         scope.follow_successor(tables)?;
         if scope.rule.is_none() {
             scope.rule = rules::default_rule(tables)?;
@@ -127,7 +130,8 @@ impl Scope {
         for request in requests.iter().filter(|request| request.target == target) {
             let at = Some(request.made.at);
             self.trash_request = self.trash_request.max(at.filter(|_| request.parts.trash));
-            self.versions_request = self.versions_request.max(at.filter(|_| request.parts.versions));
+            self.versions_request =
+                self.versions_request.max(at.filter(|_| request.parts.versions));
         }
     }
 
@@ -220,7 +224,9 @@ pub(crate) fn requested_period(
         return Ok(is_requested.then_some((began, ended.at)));
     }
     let deleted = scope.deleted.filter(|_| scope.is_purge_requested);
-    Ok(last_name_interval(tables, inode)?.zip(deleted).map(|(interval, deleted)| (interval.began_at(), deleted.at)))
+    Ok(last_name_interval(tables, inode)?
+        .zip(deleted)
+        .map(|(interval, deleted)| (interval.began_at(), deleted.at)))
 }
 
 /// Whether an inode's retention period has passed, or its directory was purged.
@@ -246,7 +252,10 @@ pub(super) fn is_purged_upload(tables: &impl Tables, inode: &InodeId) -> Result<
 }
 
 /// The interval during which an inode had its current or last name.
-fn last_name_interval(tables: &impl Tables, inode: &InodeId) -> Result<Option<Holding>, TableError> {
+fn last_name_interval(
+    tables: &impl Tables,
+    inode: &InodeId,
+) -> Result<Option<Holding>, TableError> {
     let Some(state) = load(tables, Table::Inodes, inode.as_bytes())? else { return Ok(None) };
     last_name(tables, inode, &state)?.map(|(_, row)| Holding::of(row)).transpose()
 }

@@ -103,7 +103,9 @@ fn writes_require_writer_role() {
                 // The home is charged, not the writer.
                 assert_eq!(query::usage(&cluster.tables, &bob.home).unwrap().inodes, 1);
             } else {
-                let Reply::Bundle { outcomes, .. } = reply else { panic!("{case_name}: {reply:?}") };
+                let Reply::Bundle { outcomes, .. } = reply else {
+                    panic!("{case_name}: {reply:?}")
+                };
                 assert_eq!(outcomes, [Err(Rejection::Denied)], "{case_name} as {role:?}");
                 assert_eq!(query::totals(&cluster.tables).unwrap(), before);
             }

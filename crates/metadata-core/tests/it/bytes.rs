@@ -344,6 +344,9 @@ fn inconsistent_layout_is_rejected() {
     ] {
         let mut mutated = bytes.clone();
         mutated[at] = value;
-        assert!(Layout::verify(&sign(&mutated), &cluster.id, &administrators).is_err(), "{case_name}");
+        assert!(
+            Layout::verify(&sign(&mutated), &cluster.id, &administrators).is_err(),
+            "{case_name}"
+        );
     }
 }

@@ -164,8 +164,12 @@ fn full_home_allows_restore_and_rename() {
     assert_eq!(outcome(&mut cluster, &mut alice, &new), Err(Rejection::QuotaExceeded));
     let mut restore_with_new_payload = Draft::new();
     let payload = restore_with_new_payload.blob(vec![7; 4096]);
-    restore_with_new_payload.push(restored(&cluster, inode("a"), 1, |head| head.change.leaf.payload = payload));
-    assert_eq!(outcome(&mut cluster, &mut alice, &restore_with_new_payload), Err(Rejection::QuotaExceeded));
+    restore_with_new_payload
+        .push(restored(&cluster, inode("a"), 1, |head| head.change.leaf.payload = payload));
+    assert_eq!(
+        outcome(&mut cluster, &mut alice, &restore_with_new_payload),
+        Err(Rejection::QuotaExceeded)
+    );
     act(&mut cluster, &mut alice, |cluster, draft| {
         draft.undelete(cluster, key(home, "elsewhere"), inode("b"), Kind::File);
         draft.rename(cluster, key(home, "a"), key(home, "moved"));
@@ -180,7 +184,12 @@ fn full_home_allows_restore_and_rename() {
 }
 
 /// A commit that restores a version without re-encrypting it.
-fn restored(cluster: &Cluster, file: InodeId, version: u64, tamper: impl Fn(&mut HeadChange)) -> Op {
+fn restored(
+    cluster: &Cluster,
+    file: InodeId,
+    version: u64,
+    tamper: impl Fn(&mut HeadChange),
+) -> Op {
     let current = cluster.head(file).unwrap();
     let user = User::unregistered("alice").principal;
     let original = query::content(&cluster.tables, user, &file, version, 0, 0).unwrap().unwrap();
@@ -312,7 +321,10 @@ fn legacy_history_migrates_during_writes() {
         &want,
         upgrade_revision,
     );
-    assert!(matches!(before_migration, Err(QueryError::NoHistory { since: None })), "{before_migration:?}");
+    assert!(
+        matches!(before_migration, Err(QueryError::NoHistory { since: None })),
+        "{before_migration:?}"
+    );
     // Before the migration runs: restore from the legacy trash, reuse a legacy tombstone, and purge.
     act(&mut cluster, &mut alice, |cluster, draft| {
         draft.undelete(cluster, at("saved"), inode("again"), Kind::File);

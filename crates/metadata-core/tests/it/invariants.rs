@@ -374,7 +374,11 @@ fn check_tree(state: &State) {
 /// Removed and replaced entries are in the history tables for as long as their inodes exist.
 fn check_history(state: &State, is_retained: bool) {
     if !is_retained {
-        assert!(state.removed.is_empty() && state.previous.is_empty() && state.previous_names.is_empty());
+        assert!(
+            state.removed.is_empty()
+                && state.previous.is_empty()
+                && state.previous_names.is_empty()
+        );
         assert!(state.previous_attrs.is_empty() && state.trash_by_home.is_empty());
         return;
     }

@@ -278,7 +278,6 @@ impl Cluster {
         SystemOp::NodeReport { report, signature }
     }
 
-
     pub(crate) fn descriptor(&self) -> Descriptor {
         let signed = query::descriptor(&self.tables).unwrap().unwrap();
         let signed: SignedDescriptor = decode("descriptor", &signed).unwrap();
@@ -384,7 +383,6 @@ impl Cluster {
         query::layouts(&self.tables).unwrap().unwrap()
     }
 
-
     pub(crate) fn entry(&self, key: &EntryKey) -> Option<Row<EntryLeaf>> {
         let key = entry_key(key);
         let live = load(&self.tables, Table::Entries, &key).unwrap();
@@ -446,7 +444,6 @@ impl Draft {
         self.ops.push(op);
         self
     }
-
 
     /// A new live entry, with its name payload attached.
     pub(crate) fn entry(
@@ -633,7 +630,11 @@ impl Draft {
         self.push(Op::SealSession { sealed: Change { key: certificate, expected, leaf } })
     }
 
-    pub(crate) fn close_session(&mut self, cluster: &Cluster, certificate: CertificateHash) -> &mut Self {
+    pub(crate) fn close_session(
+        &mut self,
+        cluster: &Cluster,
+        certificate: CertificateHash,
+    ) -> &mut Self {
         let row = cluster.session(certificate).unwrap();
         let leaf = SessionLeaf { closed: true, ..row.leaf };
         let session = Change { key: certificate, expected: Some(row.hash), leaf };

@@ -165,9 +165,16 @@ fn pagination_survives_concurrent_changes() {
     draft.create_directory(&cluster, key(5), inode("5"));
     draft.create_directory(&cluster, key(45), inode("45"));
     user.act(&mut cluster, &draft);
-    let (second, next_cursor) =
-        query::list(&cluster.tables, user.principal, &inode("docs"), Some(&after), 9, &fields, false)
-            .unwrap();
+    let (second, next_cursor) = query::list(
+        &cluster.tables,
+        user.principal,
+        &inode("docs"),
+        Some(&after),
+        9,
+        &fields,
+        false,
+    )
+    .unwrap();
     assert_eq!(next_cursor, None);
     let seen: Vec<u8> =
         first.iter().chain(&second).map(|entry| entry.key.tag.as_bytes()[0]).collect();
@@ -201,8 +208,15 @@ fn hidden_rows_count_towards_scan_limit() {
     let (mut steps, mut after, mut seen) = (0, None, Vec::new());
     loop {
         let (docs, fields) = (inode("docs"), Want::default());
-        let found =
-            query::list(&cluster.tables, user.principal, &docs, after.as_ref(), 100, &fields, false);
+        let found = query::list(
+            &cluster.tables,
+            user.principal,
+            &docs,
+            after.as_ref(),
+            100,
+            &fields,
+            false,
+        );
         let (found, next) = found.unwrap();
         seen.extend(found.into_iter().map(|entry| entry.key));
         steps += 1;

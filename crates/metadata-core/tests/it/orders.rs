@@ -70,10 +70,12 @@ fn invalid_order_is_ignored() {
     let both_admins: [&dyn Signer; 2] = [&admin, &second];
     let valid_order = sign(&first, &id, &both_admins);
     let SystemOp::Order { order: bytes, .. } = &valid_order else { panic!() };
-    let wrong_domain_signatures = both_admins.map(|by| (by.public_key(), by.sign(Domain::Layout, &id, bytes)));
+    let wrong_domain_signatures =
+        both_admins.map(|by| (by.public_key(), by.sign(Domain::Layout, &id, bytes)));
     let mut long = bytes.clone();
     long.push(0);
-    let trailing_signatures = both_admins.map(|by| (by.public_key(), by.sign(Domain::Order, &id, &long)));
+    let trailing_signatures =
+        both_admins.map(|by| (by.public_key(), by.sign(Domain::Order, &id, &long)));
     let number = |number| Order { number, ..first.clone() };
     let quota = |home| Order { number: 1, what: Decision::Quota { home, bytes: Some(1) } };
     let rows = [
@@ -82,8 +84,14 @@ fn invalid_order_is_ignored() {
         ("a stranger", sign(&first, &id, &[&admin, &mallory])),
         ("nobody", sign(&first, &id, &[])),
         ("another cluster", sign(&first, &ClusterId::from_bytes([1; 32]), &both_admins)),
-        ("another purpose", SystemOp::Order { order: bytes.clone(), signatures: wrong_domain_signatures.to_vec() }),
-        ("trailing bytes", SystemOp::Order { order: long.clone(), signatures: trailing_signatures.to_vec() }),
+        (
+            "another purpose",
+            SystemOp::Order { order: bytes.clone(), signatures: wrong_domain_signatures.to_vec() },
+        ),
+        (
+            "trailing bytes",
+            SystemOp::Order { order: long.clone(), signatures: trailing_signatures.to_vec() },
+        ),
         ("number 0", sign(&number(0), &id, &both_admins)),
         ("number 2", sign(&number(2), &id, &both_admins)),
         ("the last number", sign(&number(u64::MAX), &id, &both_admins)),
@@ -97,7 +105,6 @@ fn invalid_order_is_ignored() {
     check_logged(&mut cluster, valid_order.clone());
     check_ignored("the same again", &mut cluster, valid_order);
 }
-
 
 #[test]
 fn home_quota_is_enforced() {
@@ -186,7 +193,6 @@ fn free_ops_succeed_over_quota() {
     draft.create_directory(&cluster, key(alice.home, "c"), inode("c"));
     assert_eq!(outcome(&mut cluster, &mut alice, &draft), Ok(256), "version 1 knows no quota");
 }
-
 
 const SECRET: &[u8] = b"a secret of some length";
 

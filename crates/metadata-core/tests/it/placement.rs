@@ -36,7 +36,6 @@ fn write(cluster: &mut Cluster, user: &mut User, name: &str, chunks: std::ops::R
     user.act(cluster, &draft);
 }
 
-
 #[test]
 fn previous_layout_retires_after_all_proofs() {
     let (mut cluster, mut alice) = four_nodes(5);
@@ -108,7 +107,8 @@ fn invalid_next_layout_is_ignored() {
     let mallory = Key::of("mallory");
     let with = |layout: &Layout, cluster: &ClusterId, by: &Key| layout.sign(cluster, by);
     let small = Layout::new(2, 10, 1, vec![base.nodes[0].0], vec![0; 1024]).unwrap();
-    let unknown = Layout::new(2, 12, 1, vec![base.nodes[0].0, unknown_node], vec![0; 4096]).unwrap();
+    let unknown =
+        Layout::new(2, 12, 1, vec![base.nodes[0].0, unknown_node], vec![0; 4096]).unwrap();
     let signed = with(&valid, &base.id, &base.admin);
     let mut long = signed.clone();
     long.push(0);
@@ -177,7 +177,6 @@ fn invalid_share_proof_is_ignored() {
     check_ignored("version 1", &mut cluster.clone().at_version_1(), op.clone());
     check_logged(&mut cluster, op);
 }
-
 
 /// All chunk rows assigned to a node, and the number of calls needed to fetch them.
 fn rows_of(
@@ -273,7 +272,6 @@ fn pagination_skips_no_chunk() {
         assert_eq!(found, ids.iter().copied().collect::<Vec<_>>(), "{bits} bits");
     }
 }
-
 
 #[test]
 fn only_unneeded_chunks_are_releasable() {

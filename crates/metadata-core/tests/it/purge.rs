@@ -59,13 +59,18 @@ fn remove(cluster: &mut Cluster, user: &mut User, name: &str) {
 }
 
 /// Asserts that the draft's last op, signed by the user's session, is rejected with `expected`.
-fn check_rejected(case_name: &str, cluster: &Cluster, user: &User, draft: &Draft, expected: &Rejection) {
+fn check_rejected(
+    case_name: &str,
+    cluster: &Cluster,
+    user: &User,
+    draft: &Draft,
+    expected: &Rejection,
+) {
     let (mut cluster, mut user) = (cluster.clone(), user.clone());
     let reply = cluster.submit(&user.sign(&cluster, draft));
     let Reply::Bundle { outcomes, .. } = reply else { panic!("{case_name}: {reply:?}") };
     assert_eq!(outcomes.last(), Some(&Err(expected.clone())), "{case_name}");
 }
-
 
 #[test]
 fn removed_file_is_purged_after_retention() {
@@ -163,7 +168,6 @@ fn version_1_deletions_are_not_purged() {
     alice.act(&mut cluster, &draft);
     assert_eq!(query::deleted_inodes(&cluster.tables).unwrap(), 1);
 }
-
 
 #[test]
 fn large_file_is_purged_in_steps() {
@@ -327,7 +331,6 @@ fn staged_parts_cannot_purge_home() {
     let Reply::Bundle { outcomes, .. } = purging_cluster.submit(&submission) else { panic!() };
     assert_eq!(outcomes, [Err(Rejection::InodeExists)]);
 }
-
 
 fn stage(cluster: &Cluster, user: &User, at: StagedKey, chunks: std::ops::Range<u64>) -> Draft {
     let mut draft = Draft::new();

@@ -33,7 +33,6 @@ use crate::tree::{Content, OpInput, TreeModel, same};
 /// A short retention period, so that purges are frequent.
 const RETENTION_MS: u64 = 20_000;
 
-
 /// A random index, resolved against the state when it is used.
 type Pick = u16;
 
@@ -179,7 +178,6 @@ fn step() -> impl Strategy<Value = Step> {
     (any::<bool>(), event, actions).prop_map(|(user, event, actions)| Step { user, event, actions })
 }
 
-
 fn choose<T: Copy>(pick: Pick, from: &[T]) -> Option<T> {
     (!from.is_empty()).then(|| from[usize::from(pick) % from.len()])
 }
@@ -204,7 +202,6 @@ fn expectations(op: &mut Op) -> Vec<&mut Option<LeafHash>> {
         _ => Vec::new(),
     }
 }
-
 
 struct Run {
     cluster: Cluster,
@@ -234,7 +231,18 @@ impl Run {
         let checker = Checker::new(cluster.id);
         let (sent, outcome_counts, quota) = (Vec::new(), BTreeMap::new(), None);
         let past = BTreeMap::new();
-        Self { cluster, users, world, checker, fresh: 0, reports: 0, quota, past, sent, outcome_counts }
+        Self {
+            cluster,
+            users,
+            world,
+            checker,
+            fresh: 0,
+            reports: 0,
+            quota,
+            past,
+            sent,
+            outcome_counts,
+        }
     }
 
     /// Upgrades to core version 5, which keeps name history.
@@ -756,7 +764,10 @@ fn random_bundles_meet_most_refusals() {
         "QuotaExceeded",
     ];
     for rejection in rejections {
-        assert!(seen.keys().any(|outcome_name| outcome_name.ends_with(rejection)), "never seen: {rejection}");
+        assert!(
+            seen.keys().any(|outcome_name| outcome_name.ends_with(rejection)),
+            "never seen: {rejection}"
+        );
     }
     for verb in ["create", "commit", "stage", "set_attrs", "rename", "remove", "undelete", "purge"]
     {

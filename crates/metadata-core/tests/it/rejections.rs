@@ -96,8 +96,11 @@ fn objects(tables: &MemoryTables) -> Vec<(Table, Vec<u8>, Vec<u8>)> {
         .collect()
 }
 
-
-fn check_bundle(case_name: &str, expected: &BundleRejection, make: impl Fn(&mut Fixture) -> Vec<u8>) {
+fn check_bundle(
+    case_name: &str,
+    expected: &BundleRejection,
+    make: impl Fn(&mut Fixture) -> Vec<u8>,
+) {
     let mut fixture = Fixture::new();
     let bytes = make(&mut fixture);
     let before = fixture.cluster.tables.clone();
@@ -120,9 +123,6 @@ fn tamper_header(submission: &mut Submission, change: impl Fn(&mut Header)) {
     change(&mut header);
     submission.bundle.header = encode(&header);
 }
-
-
-
 
 fn check_op(case_name: &str, expected: &Rejection, fixture: &mut Fixture, draft: &Draft) {
     let before = objects(&fixture.cluster.tables);
@@ -716,7 +716,6 @@ fn path_depth_is_limited() {
     draft.remove(&fixture.cluster, key(parent, "d"), true);
     fixture.alice.act(&mut fixture.cluster, &draft);
 }
-
 
 fn register(
     fixture: &mut Fixture,

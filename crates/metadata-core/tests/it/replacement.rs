@@ -171,7 +171,11 @@ fn replacements_respect_previous_layout_limit() {
 fn replacing_empty_node_keeps_layout() {
     let mut cluster = with_policy();
     cluster.add_node();
-    let op = cluster.replacement(&descriptor_with_replacement(&cluster, 3, &new_node("new")), &token(), 2);
+    let op = cluster.replacement(
+        &descriptor_with_replacement(&cluster, 3, &new_node("new")),
+        &token(),
+        2,
+    );
     check_logged(&mut cluster, op);
     assert_eq!(cluster.layouts().current().version(), 1);
 }

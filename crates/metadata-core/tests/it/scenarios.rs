@@ -39,7 +39,6 @@ fn outcome(cluster: &mut Cluster, user: &mut User, draft: &Draft) -> Result<u64,
     }
 }
 
-
 /// Compare-and-swap is safe from the ABA problem.
 #[test]
 fn repeated_value_gets_new_leaf_hash() {
@@ -70,7 +69,6 @@ fn repeated_value_gets_new_leaf_hash() {
     let current = Some(attrs_again.hash);
     assert_eq!(rejection, Rejection::Conflict { object: Object::Attrs(inode("a")), current });
 }
-
 
 /// Proves S16 of docs/semantics.md.
 #[test]
@@ -143,7 +141,6 @@ fn file_restored_elsewhere_is_not_trashed() {
     assert!(cluster.entry(&a).unwrap().leaf.inode == inode("new"));
     assert_eq!(cluster.entry(&b).unwrap().leaf.state, EntryState::Moved { to: a });
 }
-
 
 /// A gateway cannot increase a bundle's cost by adding unchanged slots.
 #[test]
@@ -269,7 +266,6 @@ fn content_query_returns_only_requested_chunks() {
     assert_eq!(missing.unwrap(), None);
 }
 
-
 #[test]
 fn feed_returns_rows_of_node_partitions() {
     let (mut cluster, mut alice) = setup();
@@ -327,7 +323,6 @@ fn parts(number: u64) -> SlotParts {
     SlotParts { chunk: chunk.chunk, length: chunk.length }
 }
 
-
 #[test]
 fn session_lookup_requires_key_and_open_session() {
     use coffer_model::signing::Signer;
@@ -379,12 +374,13 @@ fn failed_registration_rejects_its_session() {
     let registration = duplicate_user.registration(&mut draft);
     draft.push(registration);
     draft.push(duplicate_user.login(&cluster, 0));
-    let Reply::Bundle { outcomes, .. } = cluster.submit(&duplicate_user.by_identity(&cluster, &draft)) else {
+    let Reply::Bundle { outcomes, .. } =
+        cluster.submit(&duplicate_user.by_identity(&cluster, &draft))
+    else {
         panic!()
     };
     assert_eq!(outcomes, [Err(Rejection::NameTaken), Err(Rejection::NotFound)]);
 }
-
 
 #[test]
 fn each_new_name_is_charged() {
@@ -418,7 +414,6 @@ fn large_names_and_attributes_are_not_charged() {
     (entry.leaf.name, attrs.leaf.payload) = (name, payload);
     assert_eq!(outcome(&mut cluster, &mut alice, &draft), Ok(256));
 }
-
 
 fn chain(cluster: &Cluster, from: InodeId, label: &str, length: usize) -> (Draft, InodeId) {
     let (mut draft, mut at) = (Draft::new(), from);

@@ -99,7 +99,8 @@ fn invalid_session_key_writes_are_rejected() {
     check_rejected("no payload", &mut cluster, &mut alice, &draft, Rejection::Payload);
     let mut draft = Draft::new();
     draft.seal_session(own_session, Some(leaf_of(&cluster, own_session)), "keys");
-    let conflict = Rejection::Conflict { object: Object::SealedSession(own_session), current: None };
+    let conflict =
+        Rejection::Conflict { object: Object::SealedSession(own_session), current: None };
     check_rejected("nothing stands there", &mut cluster, &mut alice, &draft, conflict);
     let mut draft = Draft::new();
     draft.close_session(&cluster, own_session);

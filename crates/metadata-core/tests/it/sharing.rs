@@ -201,7 +201,6 @@ impl World {
         }
     }
 
-
     fn wrap(generation: u32) -> Vec<u8> {
         let number = if generation > 1 { generation.to_le_bytes().to_vec() } else { Vec::new() };
         [number, vec![7; 48]].concat()
@@ -308,8 +307,7 @@ impl World {
             gateway_custody: false,
             padding: true,
         };
-        let expected =
-            previous.map(|state| state.record).or_else(|| home_row.map(|row| row.hash));
+        let expected = previous.map(|state| state.record).or_else(|| home_row.map(|row| row.hash));
         let entry = (!self.state(inode).vault).then(|| {
             let key = self.state(inode).parent.unwrap();
             let row = self.cluster.entry(&key).unwrap();
@@ -415,8 +413,6 @@ impl World {
         panic!("keys stay stale");
     }
 }
-
-
 
 /// A folder of Alice's that is shared with Bob, with a file in it.
 fn shared_folder(role: Role) -> (World, InodeId, InodeId) {

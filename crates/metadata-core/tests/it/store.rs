@@ -96,7 +96,11 @@ fn fixture() -> (Cluster, Command) {
     (cluster, Command::Submission(encode(&submission)))
 }
 
-fn run(cluster: &Cluster, command: &Command, failing: &FailingTables<'_>) -> Result<Outcome, CoreError> {
+fn run(
+    cluster: &Cluster,
+    command: &Command,
+    failing: &FailingTables<'_>,
+) -> Result<Outcome, CoreError> {
     let command = decode("command", &encode(command)).unwrap();
     let mut overlay = Overlay::new(failing);
     let reply = apply(&mut overlay, &Prepared::new(&cluster.id, command))?;

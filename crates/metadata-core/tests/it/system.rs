@@ -27,7 +27,6 @@ pub(crate) fn check_logged(cluster: &mut Cluster, op: SystemOp) {
     Checker::new(cluster.id).check(&cluster.tables);
 }
 
-
 #[test]
 fn genesis_applies_once() {
     let mut cluster = Cluster::before_genesis(&ClusterOptions::standard());
@@ -82,7 +81,6 @@ fn genesis_requires_administrator_signatures() {
         assert_eq!(cluster.tables, MemoryTables::default());
     }
 }
-
 
 #[test]
 fn core_version_rises_one_at_a_time() {
@@ -140,7 +138,6 @@ fn ops_before_genesis_are_ignored() {
     }
 }
 
-
 #[test]
 fn log_time_is_lower_median_of_majority() {
     let rows: &[(u64, &[u64], u64)] = &[
@@ -163,7 +160,11 @@ fn log_time_is_lower_median_of_majority() {
             .map(|(member, offsets_ms)| cluster.reading(member, START_MS + offsets_ms))
             .collect();
         check_logged(&mut cluster, SystemOp::Tick { readings });
-        assert_eq!(cluster.time().unix_ms(), START_MS + expected, "{members} members: {offsets_ms:?}");
+        assert_eq!(
+            cluster.time().unix_ms(),
+            START_MS + expected,
+            "{members} members: {offsets_ms:?}"
+        );
     }
 }
 
@@ -253,7 +254,6 @@ fn invalid_tick_is_ignored() {
     // Replaying the readings does not advance time.
     check_ignored("a replay", &mut cluster, SystemOp::Tick { readings: pick(&[0, 2, 4]) });
 }
-
 
 #[test]
 fn descriptor_needs_previous_administrators() {
@@ -356,7 +356,6 @@ fn current_descriptor_governs_membership() {
     let Reply::Bundle { outcomes, .. } = reply else { panic!("{reply:?}") };
     assert_eq!(outcomes, [Err(coffer_model::op::Rejection::InviteRequired)]);
 }
-
 
 #[test]
 fn latest_signed_node_report_wins() {

@@ -184,7 +184,6 @@ impl TreeModel {
         }
     }
 
-
     /// The inode and its ancestors, nearest first.
     fn ancestry(&self, inode: InodeId) -> Vec<(InodeId, &ModelInode)> {
         let mut chain = Vec::new();
@@ -218,7 +217,6 @@ impl TreeModel {
     pub(crate) fn name(&self, key: &EntryKey) -> Option<&Name> {
         self.inodes.get(&key.directory)?.names.get(&key.tag)
     }
-
 
     /// Every reason for which the op may be rejected.
     pub(crate) fn violations(&self, case: &OpInput<'_>) -> Reasons {
@@ -316,7 +314,8 @@ impl TreeModel {
             Op::Undelete { entry } => {
                 let leaf = &entry.leaf;
                 self.check_parent(case, entry.key.directory, r);
-                let own_tombstone = self.name(&entry.key).filter(|name| name.leaf.inode == leaf.inode);
+                let own_tombstone =
+                    self.name(&entry.key).filter(|name| name.leaf.inode == leaf.inode);
                 self.check_entry(case, entry, own_tombstone.map(|name| name.leaf.name), r);
                 self.check_free_name(entry, r);
                 if leaf.adopted_at > case.sequence {
@@ -531,7 +530,12 @@ impl TreeModel {
         if restored_version.is_some_and(|previous| previous.leaf.write != leaf.write) {
             r.push(invalid());
         }
-        self.check_payload(case, leaf.payload, restored_version.map(|previous| previous.leaf.payload), r);
+        self.check_payload(
+            case,
+            leaf.payload,
+            restored_version.map(|previous| previous.leaf.payload),
+            r,
+        );
     }
 
     fn check_slots(
@@ -565,7 +569,6 @@ impl TreeModel {
             r.push(Rejection::ReceiptsExpired);
         }
     }
-
 
     /// Applies an op and returns the bytes charged.
     pub(crate) fn apply(&mut self, case: &OpInput<'_>) -> u64 {
@@ -638,7 +641,8 @@ impl TreeModel {
             }
             Op::Undelete { entry } => {
                 let inode = entry.leaf.inode;
-                let is_own_tombstone = self.name(&entry.key).is_some_and(|name| name.leaf.inode == inode);
+                let is_own_tombstone =
+                    self.name(&entry.key).is_some_and(|name| name.leaf.inode == inode);
                 self.put_name(entry);
                 let item = self.inode_mut(inode);
                 item.place = Some(entry.key);

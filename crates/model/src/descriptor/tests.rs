@@ -195,10 +195,22 @@ fn replacement_requires_token_and_majority() {
     assert_eq!(check(&next, &[token()]), no_majority_error);
     assert_eq!(check(&next, &[token(), member(0)]), no_majority_error, "one of three");
     assert_eq!(check(&next, &[token(), member(0), member(0)]), no_majority_error, "the same twice");
-    assert_eq!(check(&next, &[token(), member(0), member(1)]), no_majority_error, "with the lost one");
-    assert_eq!(check(&next, &[token(), member(0), new_server()]), no_majority_error, "with the new one");
+    assert_eq!(
+        check(&next, &[token(), member(0), member(1)]),
+        no_majority_error,
+        "with the lost one"
+    );
+    assert_eq!(
+        check(&next, &[token(), member(0), new_server()]),
+        no_majority_error,
+        "with the new one"
+    );
     assert_eq!(check(&next, &[token(), member(0), node(0)]), no_majority_error, "with a node");
-    assert_eq!(check(&next, &[member(0), member(1), member(2)]), signature_error, "without the token");
+    assert_eq!(
+        check(&next, &[member(0), member(1), member(2)]),
+        signature_error,
+        "without the token"
+    );
     let signers = [Key::new(0x40), member(0), member(1), member(2)];
     assert_eq!(check(&next, &signers), signature_error, "the token of another cluster");
     assert_eq!(check(&next, &[administrator(), member(0), member(2)]), signature_error);
@@ -217,7 +229,8 @@ fn replacement_requires_token_and_majority() {
 
     let without_policy = Descriptor { replacement: None, ..previous() };
     let next = Descriptor { previous: Some(without_policy.hash()), replacement: None, ..next };
-    let found = signed(&next, &[token(), member(0), member(2)]).verify_next(&CLUSTER, &without_policy);
+    let found =
+        signed(&next, &[token(), member(0), member(2)]).verify_next(&CLUSTER, &without_policy);
     assert_eq!(found, Err(DescriptorError::Signature), "no policy");
 }
 

@@ -138,10 +138,16 @@ fn missing_or_misplaced_page_is_reported() {
     let mut pages: BTreeMap<Hash, Vec<u8>> = update.pages.into_iter().collect();
     // The same pages with a slot count that implies another height.
     let single_change = [(0, chunk(1))];
-    assert_eq!(change(&pages, Some(root), 60, 60, &single_change), Err(ManifestError::Misplaced(root)));
+    assert_eq!(
+        change(&pages, Some(root), 60, 60, &single_change),
+        Err(ManifestError::Misplaced(root))
+    );
     assert_eq!(read(&pages, Some(root), 60, 0, 60), Err(ManifestError::Misplaced(root)));
     pages.remove(&root);
-    assert_eq!(change(&pages, Some(root), 200, 200, &single_change), Err(ManifestError::MissingPage(root)));
+    assert_eq!(
+        change(&pages, Some(root), 200, 200, &single_change),
+        Err(ManifestError::MissingPage(root))
+    );
     assert_eq!(read(&pages, Some(root), 200, 0, 1), Err(ManifestError::MissingPage(root)));
     assert_eq!(change(&pages, None, SLOTS_MAX, SLOTS_MAX + 1, &[]), Err(ManifestError::TooLong));
     // A manifest of maximum height.

@@ -97,7 +97,10 @@ fn empty_tree_proofs_are_rejected() {
         for size in [0, 1, 2, u64::MAX] {
             assert_eq!(verify_consistency(0, size, &any, &sample_leaf, &[]), Err(BadProof));
             assert_eq!(verify_consistency(0, size, &any, &any, &[]), Err(BadProof));
-            assert_eq!(verify_consistency(0, size, &any, &sample_leaf, &[sample_leaf]), Err(BadProof));
+            assert_eq!(
+                verify_consistency(0, size, &any, &sample_leaf, &[sample_leaf]),
+                Err(BadProof)
+            );
         }
     }
 }

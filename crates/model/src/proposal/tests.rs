@@ -123,7 +123,8 @@ fn signing_errors_report_cause() {
 
     // The record was changed after it was signed.
     let other_descriptor = Descriptor { quorum: 1, ..next(&current) };
-    proposal = Proposal { record: Record::Descriptor(encode(&other_descriptor)), ..signed_by_a.clone() };
+    proposal =
+        Proposal { record: Record::Descriptor(encode(&other_descriptor)), ..signed_by_a.clone() };
     assert_eq!(
         proposal.review(cluster_state(&current)),
         Err(ProposalError::SignatureMismatch { key })
@@ -182,7 +183,9 @@ fn removed_administrator_signature_is_ignored() {
         Err(ProposalError::TooFew { signed: 1, quorum: 2 })
     );
     proposal.sign(cluster_state(&after_removal), &c).unwrap();
-    let Signed::Order { signatures, .. } = proposal.finalise(cluster_state(&after_removal)).unwrap() else {
+    let Signed::Order { signatures, .. } =
+        proposal.finalise(cluster_state(&after_removal)).unwrap()
+    else {
         panic!("an order");
     };
     assert!(signatures.iter().all(|(key, _)| *key != b.public_key()));

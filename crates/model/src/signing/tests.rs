@@ -78,7 +78,13 @@ fn small_order_and_non_canonical_points_are_rejected() {
         ]
         .iter()
         .any(|flag| vector.has(flag));
-        assert_eq!(vector.is_accepted(), !must_reject, "vector {}: {:?}", vector.number, vector.flags);
+        assert_eq!(
+            vector.is_accepted(),
+            !must_reject,
+            "vector {}: {:?}",
+            vector.number,
+            vector.flags
+        );
     }
 }
 
@@ -139,13 +145,20 @@ fn signature_binds_domain_cluster_and_message() {
         let signature = Signature::from_bytes(signature);
         for domain in DOMAINS {
             let verified = public.verify(domain, &cluster, b"bytes", &signature);
-            assert_eq!(verified.is_ok(), domain == signing_domain, "{signing_domain:?} as {domain:?}");
+            assert_eq!(
+                verified.is_ok(),
+                domain == signing_domain,
+                "{signing_domain:?} as {domain:?}"
+            );
         }
         assert_eq!(
             public.verify(signing_domain, &other_cluster, b"bytes", &signature),
             Err(BadSignature)
         );
-        assert_eq!(public.verify(signing_domain, &cluster, b"bytes.", &signature), Err(BadSignature));
+        assert_eq!(
+            public.verify(signing_domain, &cluster, b"bytes.", &signature),
+            Err(BadSignature)
+        );
     }
 }
 

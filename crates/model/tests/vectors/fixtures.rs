@@ -541,7 +541,8 @@ pub(super) fn sharing_ops() -> Vec<(&'static str, Op)> {
     let renewed = EntryLeaf { wrap: numbered_wrap(2, 48), generation: 1, ..entry.clone() };
     let renewed_hash =
         leaf_hash_of(&Object::Entry(entry_key(1)), Some(entry_hash), Leaf::Entry(renewed.clone()));
-    let key_in_shared_directory = EntryKey { directory: shared(), tag: NameTag::from_bytes([4; 32]) };
+    let key_in_shared_directory =
+        EntryKey { directory: shared(), tag: NameTag::from_bytes([4; 32]) };
     let moved =
         |leaf: &EntryLeaf, to| EntryLeaf { state: EntryState::Moved { to }, ..leaf.clone() };
     let destination = EntryLeaf { wrap: numbered_wrap(3, 48), adopted_at: 7, ..renewed.clone() };

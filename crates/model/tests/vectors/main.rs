@@ -60,8 +60,6 @@ use coffer_model::users::UserQuery;
 use ed25519_dalek::{Signer as _, SigningKey};
 use serde_json::{Value, json};
 
-
-
 /// The vectors, each tagged with the page that specifies it.
 #[derive(Default)]
 struct Vectors {
@@ -143,7 +141,6 @@ fn is_canonical(text: &str) -> bool {
         path.to_string() == text || path.home().is_some() && format!("{path}/") == text
     })
 }
-
 
 fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")

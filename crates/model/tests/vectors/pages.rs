@@ -649,7 +649,10 @@ pub(super) fn cluster_changes(vectors: &mut Vectors) {
     assert!(!query.is_signed_by(&cluster(), &key, &signature, 60_000), "it is over");
     let far_future_query = EventQuery { signed_until_ms: 500_000, ..query };
     let (key, signature) = far_future_query.sign(&cluster(), &administrator());
-    assert!(!far_future_query.is_signed_by(&cluster(), &key, &signature, 1000), "the expiry is too far ahead");
+    assert!(
+        !far_future_query.is_signed_by(&cluster(), &key, &signature, 1000),
+        "the expiry is too far ahead"
+    );
     let query = UserQuery { after: "alice".to_owned(), page_size: 100, signed_until_ms: 60_000 };
     let bytes = vectors.encoding("question for users", &query, json!({}));
     let name = "signature of the question for users";

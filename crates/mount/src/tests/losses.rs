@@ -22,7 +22,11 @@ async fn full_quota_fails_open_or_write() {
         machine.wait(1).await;
         machine.write("holes", REPLACE, &[0; 100_000]).await.unwrap();
         let file = machine.open("notes", APPEND).await.unwrap();
-        assert_eq!(machine.append(&file, b"a line").await, Err(Errno::EDQUOT), "its slot does not fit");
+        assert_eq!(
+            machine.append(&file, b"a line").await,
+            Err(Errno::EDQUOT),
+            "its slot does not fit"
+        );
         assert_eq!(machine.close(file).await, Err(Errno::EDQUOT));
         machine.wait(1).await;
         machine.write("small", REPLACE, b"fits").await.unwrap();
@@ -61,7 +65,11 @@ async fn only_directory_sync_acknowledges_loss() {
         let unrelated = machine.open("bob/other", APPEND).await.unwrap();
         machine.append(&unrelated, b"text").await.unwrap();
         assert_eq!((machine.fsync(&unrelated).await, machine.sync("bob").await), (Ok(()), Ok(())));
-        assert_eq!((machine.sync("").await, machine.sync("").await), (Err(Errno::EIO), Ok(())), "{mode:?}");
+        assert_eq!(
+            (machine.sync("").await, machine.sync("").await),
+            (Err(Errno::EIO), Ok(())),
+            "{mode:?}"
+        );
         assert_eq!(machine.unmount().await, ["/ada/p/result"]);
     }
 }
@@ -76,7 +84,10 @@ async fn stuck_file_blocks_only_home_and_original() {
     machine.sync("").await.unwrap();
     world.set_free_quota(0).await;
     assert_eq!(machine.rename("bob/original", "ada/p/copy").await, Err(Errno::EXDEV));
-    machine.write("ada/p/copy", REPLACE, &machine.read("bob/original").await.unwrap()).await.unwrap();
+    machine
+        .write("ada/p/copy", REPLACE, &machine.read("bob/original").await.unwrap())
+        .await
+        .unwrap();
     machine.wait(10).await;
     for name in ["bob/original", "ada/p/old"] {
         assert_eq!(machine.unlink(name).await, Err(Errno::EDQUOT), "{name}");

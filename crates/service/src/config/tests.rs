@@ -218,9 +218,11 @@ fn syntax_and_read_errors_are_reported() {
         error.starts_with("the configuration is not valid TOML: ") && error.contains("line 1"),
         "{error}"
     );
-    let missing_file_error = read(Some(Path::new("/nonexistent/coffer.toml")), "T", build).unwrap_err();
+    let missing_file_error =
+        read(Some(Path::new("/nonexistent/coffer.toml")), "T", build).unwrap_err();
     assert!(
-        matches!(missing_file_error, ConfigError::Read { .. }) && missing_file_error.to_string().contains("coffer.toml")
+        matches!(missing_file_error, ConfigError::Read { .. })
+            && missing_file_error.to_string().contains("coffer.toml")
     );
 }
 
@@ -276,5 +278,8 @@ fn common_file_encodings_are_accepted() {
     let latin1_error = read(b"name = \"office\"\n# f\xfcr uns\n").unwrap_err();
     assert!(latin1_error.contains("line 2 ") && latin1_error.contains("UTF-8"), "{latin1_error}");
     let whitespace_error = read("name =\u{a0}\"office\"\n".as_bytes()).unwrap_err();
-    assert!(whitespace_error.contains("config.toml") && whitespace_error.contains("U+00A0"), "{whitespace_error}");
+    assert!(
+        whitespace_error.contains("config.toml") && whitespace_error.contains("U+00A0"),
+        "{whitespace_error}"
+    );
 }

@@ -58,7 +58,8 @@ pub fn certificate_error(error: &(dyn std::error::Error + 'static)) -> Option<Pr
     let mut cause = Some(error);
     while let Some(error) = cause {
         if let Some(error) = error.downcast_ref::<io::Error>() {
-            return Some(classify(error)).filter(|probe_error| !matches!(probe_error, ProbeError::Failed(_)));
+            return Some(classify(error))
+                .filter(|probe_error| !matches!(probe_error, ProbeError::Failed(_)));
         }
         cause = error.source();
     }

@@ -131,7 +131,13 @@ mod tests {
                 Verdict::TryAgainAfter(retry_after),
             ),
             (
-                status_with_retry(Code::InvalidArgument, Reason::Invalid, "wrong", &[], retry_after),
+                status_with_retry(
+                    Code::InvalidArgument,
+                    Reason::Invalid,
+                    "wrong",
+                    &[],
+                    retry_after,
+                ),
                 Verdict::GiveUp,
             ),
         ] {

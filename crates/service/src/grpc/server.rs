@@ -92,7 +92,8 @@ impl ServerStats {
         let shared = Arc::clone(&stats);
         metrics.limit("connections", move || {
             let semaphores = shared.semaphores.lock();
-            let total_permits: usize = semaphores.iter().map(|(_, total_permits)| total_permits).sum();
+            let total_permits: usize =
+                semaphores.iter().map(|(_, total_permits)| total_permits).sum();
             let free: usize =
                 semaphores.iter().map(|(semaphores, _)| semaphores.available_permits()).sum();
             (total_permits.saturating_sub(free), total_permits)
@@ -342,7 +343,8 @@ mod tests {
             ["10.0.0.1", "::ffff:10.0.0.1", "10.0.0.1"],
             ["2001:db8::1", "2001:db8::2:1", "2001:db8::ffff"],
         ] {
-            let (first, second) = (enter(same_network[0]).unwrap(), enter(same_network[1]).unwrap());
+            let (first, second) =
+                (enter(same_network[0]).unwrap(), enter(same_network[1]).unwrap());
             assert!(enter(same_network[2]).is_none());
             drop(first);
             let third = enter(same_network[2]).unwrap();

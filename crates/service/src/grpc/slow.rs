@@ -62,7 +62,9 @@ impl Progress {
             }
             // Require a margin: otherwise a few bytes per second would keep the deadline just ahead of the clock.
             let until = *self.0.lock();
-            if until < Instant::now() + Duration::from_secs(1) || start.elapsed() > CALL_DURATION_MAX {
+            if until < Instant::now() + Duration::from_secs(1)
+                || start.elapsed() > CALL_DURATION_MAX
+            {
                 return None;
             }
             deadline = until;

@@ -209,7 +209,8 @@ impl Observer {
         let known = self.metrics.known(&path);
         let connection = request.extensions().get::<ConnectionInfo>();
         let direct = connection.and_then(ConnectionInfo::remote_addr);
-        let direct = direct.map(|remote| SocketAddr::new(remote.ip().to_canonical(), remote.port()));
+        let direct =
+            direct.map(|remote| SocketAddr::new(remote.ip().to_canonical(), remote.port()));
         let from = match direct {
             Some(direct) if caller.is_direct => Some(direct.to_string()),
             _ => caller.address.map(|address| address.to_string()),

@@ -20,8 +20,10 @@ fn scale_to_limit(standard: usize, limit: Option<u64>) -> usize {
         return standard;
     };
     let full_size = u64::try_from(standard).unwrap_or(u64::MAX);
-    let proportional_size = u128::from(full_size) * u128::from(limit) / u128::from(MEMORY_FOR_FULL_CACHES_BYTES);
-    let size = u64::try_from(proportional_size).unwrap_or(full_size).max(full_size / SHRINK_FACTOR_MAX);
+    let proportional_size =
+        u128::from(full_size) * u128::from(limit) / u128::from(MEMORY_FOR_FULL_CACHES_BYTES);
+    let size =
+        u64::try_from(proportional_size).unwrap_or(full_size).max(full_size / SHRINK_FACTOR_MAX);
     usize::try_from(size).unwrap_or(standard)
 }
 
@@ -46,7 +48,8 @@ fn cgroup_limit(mount_point: &Path, groups: &str) -> Option<u64> {
             return None;
         };
         let cgroup_dir = root.join(path.trim_start_matches('/'));
-        cgroup_dir.ancestors()
+        cgroup_dir
+            .ancestors()
             .take_while(|group| group.starts_with(&root))
             .filter_map(|group| read_limit(&group.join(file)))
             .min()

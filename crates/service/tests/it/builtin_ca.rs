@@ -19,7 +19,8 @@ async fn reloaded_ca_issues_valid_certificates() {
     );
     let reloaded = BuiltinCa::load_or_create(&ca_dir).unwrap();
     assert_eq!(first.certificate_pem(), reloaded.certificate_pem());
-    let client_files = reloaded.issue_into(&dir.path().join("worker"), &[], &peer("worker")).unwrap();
+    let client_files =
+        reloaded.issue_into(&dir.path().join("worker"), &[], &peer("worker")).unwrap();
 
     let server_tls = LiveTls::load(server_files.unwrap(), ClientAuth::Required).unwrap();
     let mut server = TestServer::start(server_tls, ServerLimits::standard()).await;

@@ -45,7 +45,8 @@ async fn send_call(
             body.flow_control().release_capacity(part?.len())?;
         }
         let trailers = body.trailers().await?.unwrap_or_default();
-        let outcome = |headers: &HeaderMap| Status::from_header_map(headers).map(|status| status.code());
+        let outcome =
+            |headers: &HeaderMap| Status::from_header_map(headers).map(|status| status.code());
         Result::<_, h2::Error>::Ok((
             head.status.as_u16(),
             outcome(&head.headers).or(outcome(&trailers)),

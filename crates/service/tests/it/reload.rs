@@ -138,10 +138,17 @@ fn errors_name_their_file() {
         (TlsFiles { key: other.key.clone(), ..good.clone() }, &other.key, "cannot use certificate"),
     ] {
         let error = LiveTls::load(files, ClientAuth::Required).unwrap_err().to_string();
-        assert!(error.contains(&expected_path.display().to_string()) && error.contains(kind), "{error}");
+        assert!(
+            error.contains(&expected_path.display().to_string()) && error.contains(kind),
+            "{error}"
+        );
     }
     let server_tls = LiveTls::load(good, ClientAuth::Required).unwrap();
-    let remaining_validity = server_tls.expires().unwrap().duration_since(std::time::SystemTime::now()).unwrap();
-    assert!(remaining_validity > Duration::from_secs(364 * 86_400) && remaining_validity < Duration::from_secs(366 * 86_400));
+    let remaining_validity =
+        server_tls.expires().unwrap().duration_since(std::time::SystemTime::now()).unwrap();
+    assert!(
+        remaining_validity > Duration::from_secs(364 * 86_400)
+            && remaining_validity < Duration::from_secs(366 * 86_400)
+    );
     assert!(!format!("{server_tls:?}").contains("PRIVATE"));
 }

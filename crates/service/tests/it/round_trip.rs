@@ -234,7 +234,8 @@ async fn plaintext_port_serves_only_health() {
     health.set_serving().await;
     assert_eq!(check(channel.clone()).await.unwrap(), SERVING);
     let named_request = HealthCheckRequest { service: "unheard-of".to_owned() };
-    let unknown = HealthClient::new(channel.clone()).check(named_request.clone()).await.unwrap_err();
+    let unknown =
+        HealthClient::new(channel.clone()).check(named_request.clone()).await.unwrap_err();
     assert_eq!(unknown.code(), Code::NotFound);
     health.set_named_status("unheard-of", false).await;
     let known = HealthClient::new(channel).check(named_request).await.unwrap();

@@ -103,8 +103,14 @@ async fn missed_keepalive_closes_connection() {
         ("no settings", PREFACE.to_vec()),
         ("half a frame", [&preface_and_settings[..], &[0, 0]].concat()),
         ("half the headers", [&preface_and_settings[..], &head[..head.len() - 5]].concat()),
-        ("headers to be continued", [&preface_and_settings[..], &frame(HEADERS, 0, 1, &call_headers())].concat()),
-        ("half a body", [&preface_and_settings[..], &head, &frame(DATA, 0, 1, &[0, 0, 0, 0, 9, 1])].concat()),
+        (
+            "headers to be continued",
+            [&preface_and_settings[..], &frame(HEADERS, 0, 1, &call_headers())].concat(),
+        ),
+        (
+            "half a body",
+            [&preface_and_settings[..], &head, &frame(DATA, 0, 1, &[0, 0, 0, 0, 9, 1])].concat(),
+        ),
     ];
     for (case, prefix) in rows {
         assert!(connection_lifetime(&server, &tls, &prefix).await < LONG / 2, "{case}");
@@ -396,9 +402,11 @@ async fn late_response_returns_deadline_exceeded() {
 async fn unfinished_messages_are_bounded() {
     const PARTIAL_MESSAGE_BYTES: usize = 400 << 10;
     // The per-connection limit, the total limit, and the messages started on each connection: one more than fits.
-    for (per_connection, total, messages_per_connection) in
-        [(2 * PARTIAL_MESSAGE_BYTES, 9 * PARTIAL_MESSAGE_BYTES, &[3][..]), (9 * PARTIAL_MESSAGE_BYTES, 2 * PARTIAL_MESSAGE_BYTES, &[3]), (2 * PARTIAL_MESSAGE_BYTES, 3 * PARTIAL_MESSAGE_BYTES, &[2, 2])]
-    {
+    for (per_connection, total, messages_per_connection) in [
+        (2 * PARTIAL_MESSAGE_BYTES, 9 * PARTIAL_MESSAGE_BYTES, &[3][..]),
+        (9 * PARTIAL_MESSAGE_BYTES, 2 * PARTIAL_MESSAGE_BYTES, &[3]),
+        (2 * PARTIAL_MESSAGE_BYTES, 3 * PARTIAL_MESSAGE_BYTES, &[2, 2]),
+    ] {
         let limits = ServerLimits {
             unfinished_bytes_per_connection_max: per_connection,
             unfinished_bytes_max: total,

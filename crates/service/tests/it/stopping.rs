@@ -37,7 +37,8 @@ async fn drain_timeout_aborts_endless_stream() {
     assert_eq!(watch.next().await.unwrap().unwrap().status, SERVING);
     server.stop.cancel();
     tokio::time::timeout(LONG, server.task).await.unwrap().unwrap().unwrap();
-    let stream_error = tokio::time::timeout(LONG, watch.next()).await.unwrap().unwrap().unwrap_err();
+    let stream_error =
+        tokio::time::timeout(LONG, watch.next()).await.unwrap().unwrap().unwrap_err();
     assert!(is_retryable(&stream_error), "{stream_error:?}, source {:?}", stream_error.source());
 }
 
@@ -62,7 +63,8 @@ async fn dropping_server_closes_connections() {
     let mut watch = HealthClient::new(channel).watch(request).await.unwrap().into_inner();
     assert_eq!(watch.next().await.unwrap().unwrap().status, SERVING);
     server.task.abort();
-    let stream_error = tokio::time::timeout(LONG, watch.next()).await.unwrap().unwrap().unwrap_err();
+    let stream_error =
+        tokio::time::timeout(LONG, watch.next()).await.unwrap().unwrap().unwrap_err();
     assert!(is_retryable(&stream_error), "{stream_error:?}");
 }
 

@@ -128,7 +128,12 @@ async fn send_http1(
     response
 }
 
-fn request(method: &str, path: &str, origin: &str, extra_headers: &[(&str, &str)]) -> Request<Bytes> {
+fn request(
+    method: &str,
+    path: &str,
+    origin: &str,
+    extra_headers: &[(&str, &str)],
+) -> Request<Bytes> {
     let mut request = Request::builder()
         .method(method)
         .uri(format!("https://localhost{path}"))
@@ -178,7 +183,8 @@ async fn allowed_origin_can_call() {
         assert_eq!(trailers.first(), Some(&TRAILERS_FLAG));
         assert!(String::from_utf8_lossy(trailers).contains("grpc-status:0"), "{trailers:?}");
 
-        let rejected = send(&server, &tls, http, call("/no.such.Service/Check", ALLOWED_ORIGIN)).await;
+        let rejected =
+            send(&server, &tls, http, call("/no.such.Service/Check", ALLOWED_ORIGIN)).await;
         assert_eq!(header(&rejected, "grpc-status"), Some("12"), "{http:?}");
         let exposed = header(&rejected, "access-control-expose-headers").unwrap();
         assert!(exposed.contains("grpc-status") && exposed.contains("grpc-status-details-bin"));

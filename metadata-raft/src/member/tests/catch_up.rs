@@ -27,7 +27,10 @@ async fn lagging_member_catches_up_by_snapshot() {
     let generation = |store: &Store| {
         store.meta(Meta::Generation, crate::storage::codec::decode_generation).unwrap()
     };
-    assert!(generation(&group.running_member(lagging).store).is_some(), "expected a snapshot install");
+    assert!(
+        generation(&group.running_member(lagging).store).is_some(),
+        "expected a snapshot install"
+    );
     for name in ["before", "while away 0", "during"] {
         group.assert_has(&alice, lagging, name).await;
     }
@@ -121,7 +124,10 @@ async fn briefly_absent_member_catches_up_from_log() {
     let first_index = group.first_log_index(leader);
     let raft = group.running_member(lagging).raft.clone();
     let last_index = last();
-    until("the follower has the whole log", || raft.metrics().borrow().last_log_index >= Some(last_index)).await;
+    until("the follower has the whole log", || {
+        raft.metrics().borrow().last_log_index >= Some(last_index)
+    })
+    .await;
     drop(raft);
     group.crash(lagging).await;
     group.fill_until_truncated(&alice, leader, first_index, "away").await;

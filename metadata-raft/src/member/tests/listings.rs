@@ -80,7 +80,8 @@ async fn invalid_page_tokens_are_rejected() {
     let error = list(&bob, bob.list_request(1, &valid_token)).await.unwrap_err();
     assert_eq!(reason(&error), "PAGE_TOKEN");
     // The token is rejected for a request with different fields.
-    let more = pb::ListRequest { want: Some(pb::Want::default()), ..alice.list_request(1, &valid_token) };
+    let more =
+        pb::ListRequest { want: Some(pb::Want::default()), ..alice.list_request(1, &valid_token) };
     assert_eq!(reason(&list(&alice, more).await.unwrap_err()), "PAGE_TOKEN");
 
     let other = |digits: &str| digits.replace(|_: char| true, "9");

@@ -101,12 +101,18 @@ impl Checker {
         let is_open = |proof| authorised(&*self.present, proof, &Note::default()).is_ok();
         let past_view = past_view
             .filter(|_| is_signed || key.is_none() && self.proof.as_ref().is_some_and(is_open));
-        let answer = past_view.and_then(|past_view| self.recompute_answer_hash(past_view, &request, message));
+        let answer = past_view
+            .and_then(|past_view| self.recompute_answer_hash(past_view, &request, message));
         Ok(Verdict::Read { root: head.root, superseded_ms, answer })
     }
 
     /// Re-executes a read and returns the hash of the answer.
-    fn recompute_answer_hash(&self, view: Arc<View>, request: &Request, message: Vec<u8>) -> Option<Hash> {
+    fn recompute_answer_hash(
+        &self,
+        view: Arc<View>,
+        request: &Request,
+        message: Vec<u8>,
+    ) -> Option<Hash> {
         let proof =
             self.proof.clone().filter(|proof| Some(proof.certificate) == request.session)?;
         let repeats_in = Some(Arc::clone(&self.present));

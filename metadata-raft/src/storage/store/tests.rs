@@ -227,7 +227,8 @@ async fn limited_read_returns_at_least_one_entry() {
 /// another.
 #[tokio::test]
 async fn failed_write_poisons_store() {
-    for (fault, surviving) in [(WriteFault::FailsBeforeWrite, 1), (WriteFault::FailsAfterWrite, 2)] {
+    for (fault, surviving) in [(WriteFault::FailsBeforeWrite, 1), (WriteFault::FailsAfterWrite, 2)]
+    {
         let dir = tempfile::tempdir().unwrap();
         {
             let (store, mut log, mut machine) = stores(&dir);

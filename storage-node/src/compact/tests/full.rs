@@ -48,7 +48,8 @@ enum AfterFull {
 /// Deleting a third of the chunks makes puts succeed again, although no segment becomes empty.
 #[test]
 fn deletion_recovers_full_disk() {
-    for scenario in [AfterFull::Nothing, AfterFull::Neighbours, AfterFull::Upgrade, AfterFull::Restart]
+    for scenario in
+        [AfterFull::Nothing, AfterFull::Neighbours, AfterFull::Upgrade, AfterFull::Restart]
     {
         let bench = bench(VOLUME);
         let mut opened = bench.open();
@@ -73,7 +74,12 @@ fn deletion_recovers_full_disk() {
         assert!(compact(&opened).unwrap() > 10, "{scenario:?}");
         assert_eq!(opened.store.fault(), None, "{scenario:?}");
         let refilled = fill(&opened, 1000, 2000);
-        assert!(refilled.len() > deleted.len() / 2, "{scenario:?}: {} of {}", refilled.len(), deleted.len());
+        assert!(
+            refilled.len() > deleted.len() / 2,
+            "{scenario:?}: {} of {}",
+            refilled.len(),
+            deleted.len()
+        );
         opened.assert_has(&kept);
         opened.assert_has(&refilled);
         let segments = bench.platter.segments().unwrap().len();

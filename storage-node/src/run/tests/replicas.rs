@@ -443,7 +443,11 @@ async fn commits_after_rollback_are_replicated() {
     cluster.put(&node, 0, &chunks[..6]).await;
     cluster.put(&sibling, 1, &chunks).await;
     cluster.members.feed().extend(ids(&chunks[..6]));
-    cluster.until(|| (0..2).all(|node_index| cluster.members.followed_to(&cluster.nodes[node_index]) == 6)).await;
+    cluster
+        .until(|| {
+            (0..2).all(|node_index| cluster.members.followed_to(&cluster.nodes[node_index]) == 6)
+        })
+        .await;
     {
         let mut feed = cluster.members.feed();
         feed.truncate(2);

@@ -69,7 +69,8 @@ impl State {
     fn space(&self) -> DiskSpace {
         let files = self.files.iter().filter(|(number, _)| !self.removed.contains(number));
         let segments: u64 = files.map(|(_, file)| file.cached.len() as u64).sum();
-        let used_bytes = segments + self.foreign_bytes + self.reserve.unwrap_or(0) + self.lent_reserve_bytes;
+        let used_bytes =
+            segments + self.foreign_bytes + self.reserve.unwrap_or(0) + self.lent_reserve_bytes;
         let volume_bytes = self.volume.unwrap_or(UNLIMITED_BYTES);
         let is_full = self.fault == Some(Fault::Full);
         let free_bytes = if is_full { 0 } else { volume_bytes.saturating_sub(used_bytes) };
@@ -108,7 +109,12 @@ impl Platter {
 
     /// An independent copy of the disk, without its faults.
     pub(crate) fn fork(&self) -> Self {
-        let state = State { fault: None, scheduled_fault: None, syncs_blocked: false, ..self.state().clone() };
+        let state = State {
+            fault: None,
+            scheduled_fault: None,
+            syncs_blocked: false,
+            ..self.state().clone()
+        };
         Self(Arc::new((Mutex::new(state), Condvar::new())))
     }
 

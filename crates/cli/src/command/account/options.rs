@@ -11,7 +11,12 @@ pub(crate) fn user_name(text: &str) -> Result<UserName, ClientError> {
 }
 
 /// Prints a new recovery code. It cannot be displayed again later.
-pub(crate) fn show_code(console: &Console, name: &UserName, outcome_text: &str, registered: &Registered) {
+pub(crate) fn show_code(
+    console: &Console,
+    name: &UserName,
+    outcome_text: &str,
+    registered: &Registered,
+) {
     let code = registered.recovery_code.to_text();
     console.show(
         &json!({ "user": name.as_str(), "recovery_code": code.as_str() }),

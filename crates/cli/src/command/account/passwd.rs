@@ -66,7 +66,14 @@ impl Passwd {
                 "has a new password and new keys; the previous recovery code no longer works";
             show_code(console, &name, message, &renewed);
         } else {
-            engine.change_password(&name, &old_password, &new_password, open_sessions(self.keep_sessions)).await?;
+            engine
+                .change_password(
+                    &name,
+                    &old_password,
+                    &new_password,
+                    open_sessions(self.keep_sessions),
+                )
+                .await?;
             let message = format!("password changed for {name}");
             console.report_status(&json!({ "user": name.as_str() }), &message);
         }

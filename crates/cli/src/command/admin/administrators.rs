@@ -245,7 +245,8 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
             }
             write_signed(&proposal, &file, sign_to.as_deref())?;
             let file = sign_to.unwrap_or(file);
-            let Some(missing_signatures) = std::num::NonZero::new(review.missing_signatures()) else {
+            let Some(missing_signatures) = std::num::NonZero::new(review.missing_signatures())
+            else {
                 operator.report_status(&format!(
                     "quorum reached; run `coffer admin submit {}`",
                     file.display()

@@ -96,8 +96,9 @@ mod tests {
         (status.nodes[1].capacity_bytes, status.nodes[1].used_bytes) = (1 << 40, 7 << 20);
         status.members[2].process = Some(process(100 << 20, 25 << 20));
         let output = table(&status);
-        let row =
-            |index: usize| output.lines().nth(index).unwrap_or("").split_whitespace().collect::<Vec<_>>();
+        let row = |index: usize| {
+            output.lines().nth(index).unwrap_or("").split_whitespace().collect::<Vec<_>>()
+        };
         assert_eq!(row(1), ["1", "400", "100", "300", "25%"], "{output}");
         assert_eq!(row(2), ["2", "-", "7", "-", "-"], "{output}");
         assert_eq!(row(7), ["3", "100", "75", "25", "75%"], "{output}");

@@ -314,9 +314,13 @@ fn answer(Server { address, certificate, answered, .. }: &Server) -> Outcome {
 
 fn version(client_version: &str, server: &Server) -> Outcome {
     match &server.answered {
-        Some(Ok(cluster_version)) if cluster_version == client_version => Outcome::Passed(format!("both {client_version}")),
+        Some(Ok(cluster_version)) if cluster_version == client_version => {
+            Outcome::Passed(format!("both {client_version}"))
+        }
         // Formats are versioned separately, so a version mismatch is not itself a problem.
-        Some(Ok(cluster_version)) => Outcome::Passed(format!("client {client_version}, cluster {cluster_version}")),
+        Some(Ok(cluster_version)) => {
+            Outcome::Passed(format!("client {client_version}, cluster {cluster_version}"))
+        }
         _ => Outcome::Skipped,
     }
 }
@@ -325,7 +329,8 @@ fn version(client_version: &str, server: &Server) -> Outcome {
 /// only a local clock that is behind can be detected.
 fn clock(facts: &Facts, status: &GetStatusResponse) -> Outcome {
     let cluster_time_ms = health::clock(status);
-    let ahead_ms = i64::try_from(i128::from(facts.now_ms) - i128::from(cluster_time_ms)).unwrap_or(i64::MAX);
+    let ahead_ms =
+        i64::try_from(i128::from(facts.now_ms) - i128::from(cluster_time_ms)).unwrap_or(i64::MAX);
     if ahead_ms.unsigned_abs() <= CLOCKS_DIFFER_MS {
         return Outcome::Passed("in sync with the cluster".to_owned());
     }

@@ -20,7 +20,10 @@ pub(crate) async fn run(console: &Console) -> Result<()> {
         // Print the client's version even if the cluster is unreachable.
         Err(error) => text += &format!("\ncluster unknown: {error}"),
     }
-    console.show(&json!({ "version": client_version, "cluster": cluster_version.ok().flatten() }), &text);
+    console.show(
+        &json!({ "version": client_version, "cluster": cluster_version.ok().flatten() }),
+        &text,
+    );
     Ok(())
 }
 

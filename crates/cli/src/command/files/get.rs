@@ -154,7 +154,8 @@ impl Cat {
     pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let print = async |session: &Session| {
             let session = self.at.session(session).await?;
-            let download_one = async |from: &String| print_file(&session, &path(from)?, self.version).await;
+            let download_one =
+                async |from: &String| print_file(&session, &path(from)?, self.version).await;
             each(&self.paths, download_one).await
         };
         console.in_session(print).await

@@ -247,7 +247,9 @@ impl Sync {
             output::remark(&warning);
             if let Some(revision_before) = revision_before {
                 let target = output::shell_word(target);
-                output::remark(&format!("to undo: coffer restore --yes --at @{revision_before} {target}"));
+                output::remark(&format!(
+                    "to undo: coffer restore --yes --at @{revision_before} {target}"
+                ));
             }
         }
         console.report_status(&value, &summary_text(&report, self.yes));

@@ -125,7 +125,8 @@ impl Restore {
         report(&done, &planned.access);
         let (to, new_version) = (target, stat.version);
         // Directories have no versions.
-        let as_version = if new_version > 0 { format!(" as version {new_version}") } else { String::new() };
+        let as_version =
+            if new_version > 0 { format!(" as version {new_version}") } else { String::new() };
         let (restored, text) = match which {
             VersionSelector::Version(number) => (
                 json!({ "version": new_version, "restored": number }),

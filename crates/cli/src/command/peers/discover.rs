@@ -167,7 +167,8 @@ fn choose(found: &BTreeMap<ClusterId, Vec<Announcement>>) -> Result<ClusterId> {
     let Some((first, announcements)) = found.first_key_value() else {
         return Err(ClientError::Invalid { what: not_found.to_owned() }.into());
     };
-    let lines: Vec<String> = found.iter().map(|(id, announcements)| line(id, announcements, false)).collect();
+    let lines: Vec<String> =
+        found.iter().map(|(id, announcements)| line(id, announcements, false)).collect();
     output::remark(&format!("clusters on the local network:\n  {}", lines.join("\n  ")));
     if found.len() > 1 || !std::io::stdin().is_terminal() {
         let what =

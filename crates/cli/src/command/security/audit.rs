@@ -330,7 +330,11 @@ impl Log {
     }
 
     /// The path's changes, taken from its signed version history.
-    async fn signed(&self, session: &Session, target: &RemotePath) -> Result<Vec<Row>, ClientError> {
+    async fn signed(
+        &self,
+        session: &Session,
+        target: &RemotePath,
+    ) -> Result<Vec<Row>, ClientError> {
         let versions = match session.versions(target).await {
             // A home has no versions and cannot be deleted.
             Err(ClientError::IsADirectory { .. }) => Vec::new(),

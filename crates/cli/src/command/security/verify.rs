@@ -91,7 +91,12 @@ fn name_of(principal: PrincipalId, names: &Names) -> String {
 
 fn text(status: &EntryStatus, names: &Names) -> String {
     let removal_text = removal(status).map_or(String::new(), |Departure { how, at, by }| {
-        format!("{} by {} at {}", departure_name(*how), name_of(*by, names), log_time_text(at.unix_ms()))
+        format!(
+            "{} by {} at {}",
+            departure_name(*how),
+            name_of(*by, names),
+            log_time_text(at.unix_ms())
+        )
     });
     match status {
         EntryStatus::Ended(_) => removal_text,

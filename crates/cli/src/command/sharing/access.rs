@@ -36,7 +36,8 @@ impl Access {
                 Ok(())
             }
             (None, user_name) => {
-                let items = session.shared_with(&user(user_name.as_deref().unwrap_or_default())?).await?;
+                let items =
+                    session.shared_with(&user(user_name.as_deref().unwrap_or_default())?).await?;
                 if console.global.json {
                     output::json(&items.iter().map(item_json).collect());
                     return Ok(());

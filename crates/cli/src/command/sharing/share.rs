@@ -103,8 +103,10 @@ impl Share {
     fn report(&self, path: &RemotePath, grant: &AccessGrant, changed: &AccessChanged) {
         let user = &grant.user;
         output::line(&format!("{path}: {user} is {}", role_and_expiry(grant)));
-        if let Some(previous) =
-            changed.previous.as_ref().filter(|previous| role_and_expiry(previous) != role_and_expiry(grant))
+        if let Some(previous) = changed
+            .previous
+            .as_ref()
+            .filter(|previous| role_and_expiry(previous) != role_and_expiry(grant))
         {
             let is_by_default = self.role.is_none() && previous.role != grant.role
                 || self.until.is_none() && previous.until.is_some() && grant.until.is_none();

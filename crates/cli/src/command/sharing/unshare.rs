@@ -48,7 +48,8 @@ impl Unshare {
             }
             let still_has_access = remaining.is_some();
             let descendants = session.shared_with(&user).await?;
-            let descendants = descendants.iter().filter(|item| path.contains(&item.path) && item.path != path);
+            let descendants =
+                descendants.iter().filter(|item| path.contains(&item.path) && item.path != path);
             for item in descendants {
                 output::remark(&format!("{user} still has direct access to {}", item.path));
             }

@@ -157,7 +157,8 @@ pub(super) fn renew(global: &Global, args: &FoundArgs) -> Result<()> {
         also.iter().filter(|host| !record.also.contains(host)).cloned().collect::<Vec<_>>(),
     );
     for machine in moved {
-        let machine_certificates = certificates.iter_mut().filter(|((name, _), _)| *name == machine.name);
+        let machine_certificates =
+            certificates.iter_mut().filter(|((name, _), _)| *name == machine.name);
         let mut is_known = false;
         for ((_, role), certificate) in machine_certificates {
             is_known = true;

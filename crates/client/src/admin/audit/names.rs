@@ -28,9 +28,14 @@ impl Session {
     /// The inodes that a path has referred to, as a filter for an audit query. Keeps only the latest if there are more
     /// than servers accept.
     #[boxed]
-    pub async fn audited_inodes(&self, remote_path: &RemotePath) -> Result<Vec<InodeId>, ClientError> {
+    pub async fn audited_inodes(
+        &self,
+        remote_path: &RemotePath,
+    ) -> Result<Vec<InodeId>, ClientError> {
         let mut inodes = match remote_path.home() {
-            Some(_) if remote_path.names().is_empty() => self.stat(remote_path).await?.inode.into_iter().collect(),
+            Some(_) if remote_path.names().is_empty() => {
+                self.stat(remote_path).await?.inode.into_iter().collect()
+            }
             _ => self.inodes_of(remote_path).await?,
         };
         inodes.truncate(coffer_proto::EVENT_FILTERS_MAX);
@@ -48,8 +53,8 @@ impl Session {
         let (home, own_principal) = (self.home().to_string(), self.principal().to_string());
         // Skip the user's own denied requests outside their home: the path lookup would be denied too.
         let readable = events.iter().filter(|event| {
-            let is_own_denial =
-                event.text("principal") == Some(&own_principal) && event.text("decision") == Some("denied");
+            let is_own_denial = event.text("principal") == Some(&own_principal)
+                && event.text("decision") == Some("denied");
             event.text("home").is_some_and(|it| it == home || !is_own_denial)
         });
         let inodes =

@@ -55,14 +55,19 @@ impl LogCheck {
     pub fn add(&mut self, member: &str, series: u32, line: &str, fields: &Value) {
         self.report.lines += 1;
         let text = |field: &str| fields[field].as_str().unwrap_or_default();
-        let series_name = SERIES.iter().find(|(number, _)| *number == series).map_or("", |(_, name)| name);
+        let series_name =
+            SERIES.iter().find(|(number, _)| *number == series).map_or("", |(_, name)| name);
         match text("action") {
             "seal" => {
-                let (sealed_series, sealing_member) = (text("series").to_owned(), member_of(text("instance")));
+                let (sealed_series, sealing_member) =
+                    (text("series").to_owned(), member_of(text("instance")));
                 let hash = text("hash");
                 if sealing_member != member {
                     let holder = format!("member {member}");
-                    self.held.entry((sealing_member, sealed_series)).or_default().insert(hash.to_owned(), holder);
+                    self.held
+                        .entry((sealing_member, sealed_series))
+                        .or_default()
+                        .insert(hash.to_owned(), holder);
                 } else if sealed_series == series_name {
                     self.seal(member, series_name, hash, fields);
                     return;

@@ -107,7 +107,10 @@ mod tests {
             .count();
         assert!((10..45).contains(&own_count), "{own_count}");
         assert!(
-            order.iter().skip(own_count).all(|slot| assignment.remote_owner(&chunk(*slot)).is_some())
+            order
+                .iter()
+                .skip(own_count)
+                .all(|slot| assignment.remote_owner(&chunk(*slot)).is_some())
         );
         let without_peers = ChunkAssignment::default();
         assert_eq!(without_peers.order(slots.clone(), |slot| Some(chunk(*slot))), slots);

@@ -62,7 +62,8 @@ impl PeerPool {
         let (sources, state) = (Arc::clone(self), Mutex::default());
         let file_sources = Arc::new(FileSources { sources, inode, version, cache, waits, state });
         file_sources.refresh().await;
-        if waits && length >= RENDEZVOUS_BYTES_MIN && file_sources.state().assignment.own.is_some() {
+        if waits && length >= RENDEZVOUS_BYTES_MIN && file_sources.state().assignment.own.is_some()
+        {
             sleep(RENDEZVOUS_WAIT).await;
             file_sources.refresh().await;
         }
@@ -262,7 +263,8 @@ impl FileSources {
         chunk: ChunkId,
     ) -> Option<(Option<PeerId>, Bytes)> {
         if let Some(cache) = self.cache.clone() {
-            let cached = tokio::task::spawn_blocking(move || cache.get(&chunk)).await.ok().flatten();
+            let cached =
+                tokio::task::spawn_blocking(move || cache.get(&chunk)).await.ok().flatten();
             if let Some(cached) = cached {
                 return Some((None, cached.into()));
             }

@@ -73,7 +73,9 @@ fn next_step(rejection: &Rejection, context: RetryContext) -> NextStep {
         // The same upload was committed at another path.
         Rejection::InodeExists if context.is_repeatable => NextStep::Reencrypt,
         // Another file has claimed one of the chunk IDs.
-        Rejection::Manifest if context.is_repeatable && !context.had_chunk_clash => NextStep::Reencrypt,
+        Rejection::Manifest if context.is_repeatable && !context.had_chunk_clash => {
+            NextStep::Reencrypt
+        }
         Rejection::ReceiptsExpired => NextStep::RenewReceipts,
         Rejection::AccessChanged | Rejection::KeysStale => NextStep::RefreshKeys,
         _ => NextStep::Fail,

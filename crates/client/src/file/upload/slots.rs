@@ -241,8 +241,10 @@ impl Session {
         content: &NewContent<'_>,
     ) -> Result<Staging, ClientError> {
         let mut staging = Staging::of(encryptor.vault.inode());
-        let is_multipart =
-            content.source.length().is_none_or(|length| length > PART_SLOTS * encryptor.class.bytes());
+        let is_multipart = content
+            .source
+            .length()
+            .is_none_or(|length| length > PART_SLOTS * encryptor.class.bytes());
         if !content.resumed || !is_multipart {
             return Ok(staging);
         }

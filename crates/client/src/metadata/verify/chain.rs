@@ -123,7 +123,8 @@ impl Connection {
                 return Ok((history, verified));
             }
             // Prefetch more records as the chain grows.
-            let prefetch_count = (history.len() * 4).min(EARLIER_RECORDS_MAX as usize) / missing.len();
+            let prefetch_count =
+                (history.len() * 4).min(EARLIER_RECORDS_MAX as usize) / missing.len();
             for batch in missing.chunks(RECORDS_PER_READ) {
                 for (hash, record) in self.fetch_records(batch, prefetch_count).await? {
                     bytes += RECORD_BYTES + record.leaf.payload.len();

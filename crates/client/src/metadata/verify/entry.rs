@@ -99,7 +99,8 @@ impl Metadata {
         guessed: &[InodeId],
         want: pb::Want,
     ) -> Result<Vec<(Arc<Directory>, Found)>, ClientError> {
-        let mut response = self.queries().ask(walk_query(from.inode, tags, want, self.at())).await?;
+        let mut response =
+            self.queries().ask(walk_query(from.inode, tags, want, self.at())).await?;
         let steps = walked(response.answers.pop().ok_or_else(wrong_answer)?, self.at())?;
         if steps.len() > tags.len() {
             return Err(wrong_answer());

@@ -269,7 +269,9 @@ impl Metadata {
             replaced,
         });
         let mut response = self.queries().ask(query).await?;
-        let Some(Answer::Trash(answer)) = response.answers.pop() else { return Err(wrong_answer()) };
+        let Some(Answer::Trash(answer)) = response.answers.pop() else {
+            return Err(wrong_answer());
+        };
         let mut items = Vec::with_capacity(answer.items.len());
         for item in &answer.items {
             let open = |directory| {
@@ -332,7 +334,11 @@ impl Metadata {
 }
 
 /// Whether the rows of a page are in order between its two cursors: newest first, then by inode.
-fn is_page_ordered(start: Option<TrashCursor>, items: &[TrashItem], next: Option<TrashCursor>) -> bool {
+fn is_page_ordered(
+    start: Option<TrashCursor>,
+    items: &[TrashItem],
+    next: Option<TrashCursor>,
+) -> bool {
     let order = |(since_ms, inode): TrashCursor| (Reverse(since_ms), inode);
     let rows = items.iter().filter_map(|item| Some((item.deleted.unix_ms(), item.stat.inode?)));
     // The cursor is the last row, or a later one that the server has left out.

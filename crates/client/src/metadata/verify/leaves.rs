@@ -112,7 +112,13 @@ impl Verifier {
         if vault.home != home || vault.role_of(own_principal) != Some(Role::Admin) {
             return Err(invalid("its owner is not its administrator"));
         }
-        Ok(Checked { leaf: vault, hash: found.hash, payload: Bytes::new(), author: own_principal, sequence })
+        Ok(Checked {
+            leaf: vault,
+            hash: found.hash,
+            payload: Bytes::new(),
+            author: own_principal,
+            sequence,
+        })
     }
 
     fn tree_leaf<L>(

@@ -139,12 +139,15 @@ impl Metadata {
         parent: &Arc<Directory>,
         past_entry: &Found,
     ) -> Result<Current, ClientError> {
-        let Traced { entry, mut inodes, is_linked, is_live, .. } =
-            match self.retrace(past_entry.inode(), &past_entry.vault, past_entry.secret.keys().ok()).await {
-                Err(ClientError::ReleaseMismatch) => return self.whereabouts(parent, past_entry).await,
-                traced => traced?,
-            };
-        let Some((parent, found)) = entry.filter(|(_, found)| found.inode() == past_entry.inode()) else {
+        let Traced { entry, mut inodes, is_linked, is_live, .. } = match self
+            .retrace(past_entry.inode(), &past_entry.vault, past_entry.secret.keys().ok())
+            .await
+        {
+            Err(ClientError::ReleaseMismatch) => return self.whereabouts(parent, past_entry).await,
+            traced => traced?,
+        };
+        let Some((parent, found)) = entry.filter(|(_, found)| found.inode() == past_entry.inode())
+        else {
             let what = format!("{} is in a folder that is not shared with you", past_entry.name);
             return Err(ClientError::Denied { what });
         };
@@ -168,7 +171,8 @@ impl Metadata {
         let Some(Answer::Whereabouts(answer)) = response.answers.pop() else {
             return Err(wrong_answer());
         };
-        let ancestors = answer.above.iter().map(|id| inode_id(id)).collect::<Result<Vec<_>, _>>()?;
+        let ancestors =
+            answer.above.iter().map(|id| inode_id(id)).collect::<Result<Vec<_>, _>>()?;
         let mut name = None;
         if let Some(leaf) = &answer.entry {
             let key = ancestors.first().copied().zip(NameTag::try_from(&answer.tag[..]).ok());

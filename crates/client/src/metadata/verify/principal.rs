@@ -153,7 +153,8 @@ impl Connection {
                 let Answer::User(answer) = answer else { return Err(wrong_answer()) };
                 found.push(match &answer.home {
                     Some(home) => Some(
-                        self.group(query, &response.proven, &answer, home, response.revision).await?,
+                        self.group(query, &response.proven, &answer, home, response.revision)
+                            .await?,
                     ),
                     None if answer.user.is_some() => {
                         Some(self.user(query, &response.proven, &answer)?)

@@ -97,14 +97,16 @@ impl Proven {
     /// A ticket that entries of the answer share, by its 1-based index.
     pub(super) fn shared_ticket(&self, number: u32) -> Result<Bytes, ClientError> {
         let index = usize::try_from(number).ok().and_then(|number| number.checked_sub(1));
-        index.and_then(|index| self.tickets.get(index).cloned())
+        index
+            .and_then(|index| self.tickets.get(index).cloned())
             .ok_or_else(|| ClientError::tampered("an entry names a ticket that its answer lacks"))
     }
 
     /// The log position of the op that set a leaf (unverified).
     pub(super) fn place(&self, leaf: &pb::ProvenLeaf) -> Result<pb::OpPlace, ClientError> {
         let index = usize::try_from(leaf.op).ok();
-        index.and_then(|index| self.places.get(index).copied())
+        index
+            .and_then(|index| self.places.get(index).copied())
             .ok_or_else(|| ClientError::tampered("an answer names an op that it does not carry"))
     }
 
@@ -115,7 +117,8 @@ impl Proven {
 
     pub(super) fn op(&self, leaf: &pb::ProvenLeaf) -> Result<&ProvenOp, ClientError> {
         let index = usize::try_from(leaf.op).ok();
-        index.and_then(|index| self.ops.get(index))
+        index
+            .and_then(|index| self.ops.get(index))
             .ok_or_else(|| ClientError::tampered("an answer names an op that it does not carry"))
     }
 

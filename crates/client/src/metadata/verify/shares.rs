@@ -176,7 +176,9 @@ impl Metadata {
     }
 }
 
-fn vault_and_record(shared: &pb::SharedVault) -> Result<(&pb::Vault, &pb::ProvenLeaf), ClientError> {
+fn vault_and_record(
+    shared: &pb::SharedVault,
+) -> Result<(&pb::Vault, &pb::ProvenLeaf), ClientError> {
     let parts = shared.vault.as_ref().and_then(|vault| Some((vault, vault.record.as_ref()?)));
     parts.ok_or_else(|| ClientError::tampered("a share without its record"))
 }

@@ -81,7 +81,10 @@ mod tests {
         let (eve, state) = (cluster.register("eve").await, StateDir::at(dir.path()));
         let (console, cli) = (cluster.login(&ada, &state).await, cluster.login(&ada, &state).await);
         let (old_key, new_key) = (PublicKey::from_bytes([7; 32]), bob.leaf.identity);
-        cli.metadata.people().accept(&bob.name, (PrincipalId::from_bytes([7; 16]), old_key)).unwrap();
+        cli.metadata
+            .people()
+            .accept(&bob.name, (PrincipalId::from_bytes([7; 16]), old_key))
+            .unwrap();
         console.fingerprint(&eve.name).await.unwrap();
         for session in [&console, &cluster.login(&ada, &state).await] {
             assert_eq!(session.reported_key(&bob.name).await.unwrap(), (new_key, Some(old_key)));

@@ -44,7 +44,9 @@ pub enum GroupChange {
         /// Whether the member can change the group's membership.
         is_admin: bool,
     },
-    Remove { user: UserName },
+    Remove {
+        user: UserName,
+    },
 }
 
 impl Session {
@@ -149,7 +151,8 @@ impl Session {
             let inode = self.metadata.meet(name).await?.home;
             match self.revoke((inode, inode), Revocation::Revokes(self.principal()), &home).await {
                 // A cluster that is not yet upgraded supports only removal by an admin.
-                Err(ClientError::Refused { .. }) if own_membership.is_some_and(|own_membership| own_membership.is_admin) => {}
+                Err(ClientError::Refused { .. })
+                    if own_membership.is_some_and(|own_membership| own_membership.is_admin) => {}
                 result => is_done = result.map(|_| true)?,
             }
         }

@@ -327,7 +327,8 @@ impl Session {
         let (generation, old_key) = child_secret(&cluster, directory, &found.entry)?;
         let new_key = old_key.object_key().renewed();
         let next_generation = generation.saturating_add(1);
-        let context = PreviousContext { cluster, inode: found.inode(), generation: next_generation };
+        let context =
+            PreviousContext { cluster, inode: found.inode(), generation: next_generation };
         let sealed = new_key.wrap_previous(&context, old_key.object_key())?;
         let inode = (found.inode(), found.kind());
         let wrapped = Wrapped::Key(next_generation, &new_key);

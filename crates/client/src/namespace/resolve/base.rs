@@ -39,7 +39,8 @@ impl Session {
             let directory = directory.filter(|it| self.is_base(base, it)).cloned();
             match (place.zip(directory), path.names().last()) {
                 (Some((_, directory)), Some(name)) if depth > 0 => {
-                    let (resolved_count, real_path) = (base_path.names().len(), rebased(path, &base.path, base_path)?);
+                    let (resolved_count, real_path) =
+                        (base_path.names().len(), rebased(path, &base.path, base_path)?);
                     match self.walk(directory, &real_path, resolved_count, want).await {
                         // The directory's key was rotated after it was opened.
                         Err(ClientError::Conflict { .. }) => self.metadata.invalidate_shares(),

@@ -55,7 +55,8 @@ impl Session {
         let mut failure = None;
         let mut along = |list: ShareList| -> Vec<SharedRoot> {
             let mut failures = list.failures.into_iter();
-            let home_failure = failures.find(|(home, _)| home.is_none() || home.as_ref() == path.home());
+            let home_failure =
+                failures.find(|(home, _)| home.is_none() || home.as_ref() == path.home());
             failure = failure.take().or(home_failure.map(|(_, error)| error));
             let is_along = |root: &&SharedRoot| {
                 root.vault.is_open()

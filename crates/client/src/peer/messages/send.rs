@@ -216,10 +216,14 @@ async fn put(
 ) -> Result<(), ClientError> {
     let create_options =
         PutOptions { mtime_ns: Some(now_ns()), if_version: Some(0), ..PutOptions::standard() };
-    let named =
-        |name: &str| PutOptions { xattrs: Some(vec![(NAME.to_vec(), name.into())]), ..create_options.clone() };
+    let named = |name: &str| PutOptions {
+        xattrs: Some(vec![(NAME.to_vec(), name.into())]),
+        ..create_options.clone()
+    };
     match content {
-        Outgoing::Text(text) => session.put_bytes(text.as_bytes(), &path, &create_options).await.map(drop),
+        Outgoing::Text(text) => {
+            session.put_bytes(text.as_bytes(), &path, &create_options).await.map(drop)
+        }
         Outgoing::Local(file) => {
             session.put_file(file, &path, &named(&local_name(file)), progress).await.map(drop)
         }

@@ -52,7 +52,8 @@ impl<'a> Checks<'a> {
             match now.resolve(user, path) {
                 Place::Root(id) | Place::Entry(id) => {
                     let is_open = now.can(user, Role::Reader, id);
-                    self.read(self.session, now, path, id, expect_from_bounds(is_open, is_open)).await?;
+                    self.read(self.session, now, path, id, expect_from_bounds(is_open, is_open))
+                        .await?;
                     if (is_open || now.owns(user, id))
                         && (now.list(id).is_some() || !now.is_folder(id))
                     {
@@ -113,7 +114,8 @@ impl<'a> Checks<'a> {
                     || version
                         .is_some_and(|index| self.history.may_see_version(self.user, id, index));
                 if self.read(&session, then, &path, id, expect_from_bounds(must, may)).await? {
-                    pending.extend(then.children(id).map(|id| (join(&path, then.items[id].name), id)));
+                    pending
+                        .extend(then.children(id).map(|id| (join(&path, then.items[id].name), id)));
                 }
             }
         }
@@ -224,8 +226,9 @@ impl<'a> Checks<'a> {
             required.clear();
         }
         let result = self.session.versions(&remote(path)).await;
-        let mut listed = judge("versions", show(path), expect_from_bounds(!required.is_empty(), true), result)?
-            .unwrap_or_default();
+        let mut listed =
+            judge("versions", show(path), expect_from_bounds(!required.is_empty(), true), result)?
+                .unwrap_or_default();
         listed.retain(|version| version.kind == Kind::File);
         let found: Vec<_> = listed
             .iter()
@@ -323,8 +326,12 @@ impl<'a> Checks<'a> {
     /// Checks `shared --by-me` and `access --user`: exactly for the user's home, and as a lower bound for group homes.
     async fn outgoing_shares(&self) -> Result<(), Failure> {
         let Self { now, user, .. } = *self;
-        let other_user =
-            USERS.into_iter().filter(|other_user| *other_user != user).cycle().nth(now.label).unwrap();
+        let other_user = USERS
+            .into_iter()
+            .filter(|other_user| *other_user != user)
+            .cycle()
+            .nth(now.label)
+            .unwrap();
         let (mut by_me, mut with_other) = (Vec::new(), Vec::new());
         for id in now
             .ids()
@@ -360,8 +367,11 @@ impl<'a> Checks<'a> {
             found.filter(|row| row.0.starts_with(&home) || by_me.contains(row)).collect();
         check_same("shared --by-me", &[], found, by_me)?;
 
-        let items =
-            succeeds("access --user", &[other_user], self.session.shared_with(&principal(other_user)).await)?;
+        let items = succeeds(
+            "access --user",
+            &[other_user],
+            self.session.shared_with(&principal(other_user)).await,
+        )?;
         let found = items.iter().map(|it| (it.path.to_string(), it.role));
         let found: BTreeSet<_> =
             found.filter(|row| row.0.starts_with(&home) || with_other.contains(row)).collect();
@@ -427,7 +437,9 @@ fn check_bounded<T: PartialEq + Debug>(
     permitted: &[T],
 ) -> Result<(), Failure> {
     let count = |rows: &[T], row: &T| rows.iter().filter(|it| *it == row).count();
-    for (problem, subset, superset) in [("lacks a row", required, found), ("has an extra row", found, permitted)] {
+    for (problem, subset, superset) in
+        [("lacks a row", required, found), ("has an extra row", found, permitted)]
+    {
         if let Some(row) = subset.iter().find(|row| count(subset, row) > count(superset, row)) {
             return Err(Failure::new(
                 call,

@@ -88,7 +88,11 @@ impl Cluster {
 
     /// Runs a step, then recovers the cluster from a backup taken before it. Only the acting machine may report new
     /// lost changes, and none may raise an alarm.
-    async fn run_then_recover(&mut self, history: &History, step: &Step) -> Result<(), ClientError> {
+    async fn run_then_recover(
+        &mut self,
+        history: &History,
+        step: &Step,
+    ) -> Result<(), ClientError> {
         let (backup, before) = (self.servers.snapshot(), self.losses().await?);
         let result = Box::pin(self.call(history, step)).await;
         let has_changed = result.is_ok() && self.servers.snapshot() != backup;

@@ -153,9 +153,13 @@ impl Step {
             ["share", path_arg, who, it] => {
                 Operation::List(path(path_arg), ListChange::Share(name(who), role(it)))
             }
-            ["unshare", path_arg, who] => Operation::List(path(path_arg), ListChange::Unshare(name(who))),
+            ["unshare", path_arg, who] => {
+                Operation::List(path(path_arg), ListChange::Unshare(name(who)))
+            }
             ["restrict", path_arg] => Operation::List(path(path_arg), ListChange::Restrict(true)),
-            ["unrestrict", path_arg] => Operation::List(path(path_arg), ListChange::Restrict(false)),
+            ["unrestrict", path_arg] => {
+                Operation::List(path(path_arg), ListChange::Restrict(false))
+            }
             ["create", group] => Operation::CreateGroup(name(group)),
             ["add", group, who, it] => {
                 Operation::Membership(name(group), name(who), Some(role(it)))
@@ -163,13 +167,19 @@ impl Step {
             ["remove", group, who] => Operation::Membership(name(group), name(who), None),
             ["leave", group] => Operation::Membership(name(group), name(words[1]), None),
             ["rotate", path_arg] => Operation::RotateKeys(path(path_arg)),
-            ["sync", path_arg, files] => Operation::Sync(path(path_arg), files.split(',').map(path).collect()),
+            ["sync", path_arg, files] => {
+                Operation::Sync(path(path_arg), files.split(',').map(path).collect())
+            }
             ["pull", path_arg] => Operation::Pull(path(path_arg)),
             ["publish", path_arg] => Operation::Publish(path(path_arg)),
             ["unpublish", item] => Operation::Unpublish(name(item)),
             ["undelete", path_arg] => Operation::Undelete(path(path_arg)),
-            ["untrash", path_arg, step] => Operation::Untrash(path(path_arg), after(step), path(path_arg)),
-            ["untrash", path_arg, step, to] => Operation::Untrash(path(path_arg), after(step), path(to)),
+            ["untrash", path_arg, step] => {
+                Operation::Untrash(path(path_arg), after(step), path(path_arg))
+            }
+            ["untrash", path_arg, step, to] => {
+                Operation::Untrash(path(path_arg), after(step), path(to))
+            }
             ["revert", path_arg] => Operation::Revert(path(path_arg)),
             ["restore", path_arg, step] => Operation::Restore(path(path_arg), after(step)),
             ["rollback", path_arg, step] => Operation::Rollback(path(path_arg), after(step)),

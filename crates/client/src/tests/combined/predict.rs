@@ -58,7 +58,9 @@ impl Change<'_> {
             }
             Operation::Move(from, to) if from == to => return Some(Expect::Either),
             Operation::Move(from, to) => self.rename(from, to)?,
-            Operation::Copy(from, to, concurrent_change) => return self.copy_path(from, to, *concurrent_change),
+            Operation::Copy(from, to, concurrent_change) => {
+                return self.copy_path(from, to, *concurrent_change);
+            }
             Operation::Remove(path) => self.state.remove(self.removable(path)?),
             Operation::List(path, change) => return self.change_list(path, *change),
             Operation::CreateGroup(group) => self.state.create_home(group, user),
@@ -198,7 +200,9 @@ impl Change<'_> {
     fn change_list(&mut self, path: &[Name], change: ListChange) -> Option<Expect> {
         require(path.len() > 1)?;
         let (now, owner) = (self.history.now(), path[0]);
-        let Some(id) = self.open(path, Role::Admin) else { return self.change_list_as_group_admin(path, change) };
+        let Some(id) = self.open(path, Role::Admin) else {
+            return self.change_list_as_group_admin(path, change);
+        };
         let excludes_group = GROUPS.contains(&owner) && now.is_restricted(id);
         let admin = if excludes_group { self.user } else { owner };
         let first = || List { members: [(admin, Role::Admin)].into(), ..List::default() };
@@ -358,7 +362,8 @@ impl Change<'_> {
         {
             self.state.write(copy, content.to_vec().into());
         }
-        let child_copies = now.children(source).flat_map(|id| self.copy(id, copy, now.items[id].name));
+        let child_copies =
+            now.children(source).flat_map(|id| self.copy(id, copy, now.items[id].name));
         child_copies.chain([copy]).collect()
     }
 }

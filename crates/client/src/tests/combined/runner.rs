@@ -140,7 +140,9 @@ pub(super) fn shrink(mut script: Vec<Step>, mut failure: Failure) -> (Vec<Step>,
         for start in (0..script.len() - 1).step_by(width).rev() {
             let mut shorter = script.clone();
             shorter.drain(start..(start + width).min(script.len() - 1));
-            if let Some(same_failure) = run(&shorter).err().filter(|it| it.symptom == failure.symptom) {
+            if let Some(same_failure) =
+                run(&shorter).err().filter(|it| it.symptom == failure.symptom)
+            {
                 (script, failure) = (shorter, same_failure);
             }
         }

@@ -88,8 +88,9 @@ impl Responses {
     /// responses after the first write, which differ between runs.
     fn find_replacement(&self, site: &Site, honest: Option<&Value>) -> Option<(&Value, &Recorded)> {
         let candidates = self.kinds.get(site.kind())?.iter().rev();
-        let candidates = candidates
-            .map(|(response, site_index)| (&self.all[*response], &self.all[*response].sites[*site_index]));
+        let candidates = candidates.map(|(response, site_index)| {
+            (&self.all[*response], &self.all[*response].sites[*site_index])
+        });
         let preferred = candidates.clone().filter(|(_, it)| it.name() == site.name());
         preferred.chain(candidates).filter(|(from, _)| from.call.phase == 0).find_map(
             |(from, site)| {

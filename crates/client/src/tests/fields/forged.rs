@@ -204,7 +204,8 @@ impl ForgedRecord<'_> {
 }
 
 /// (description, forged record, (author, op, cited records), (victim's operation, victim)).
-type Case<'a> = (&'a str, ForgedRecord<'a>, (&'a str, Verb<'a>, &'a [&'a ForgedRecord<'a>]), (&'a str, Actor));
+type Case<'a> =
+    (&'a str, ForgedRecord<'a>, (&'a str, Verb<'a>, &'a [&'a ForgedRecord<'a>]), (&'a str, Actor));
 
 #[tokio::test(start_paused = true)]
 async fn rejects_unauthorised_access_records() {
@@ -225,12 +226,15 @@ async fn rejects_unauthorised_access_records() {
     fixture.freeze().await;
     let orphaned = &fixture.draft(orphan.root).await;
     let (work, sub) = (&fixture.draft("/ada/work").await, &fixture.draft("/ada/work/sub").await);
-    let (unrelated_share, eve_work) = (&fixture.draft("/ada/other").await, &fixture.draft("/eve/work").await);
-    let (team, restricted_sub) = (&fixture.draft("/team").await, &fixture.draft("/team/work/sub").await);
+    let (unrelated_share, eve_work) =
+        (&fixture.draft("/ada/other").await, &fixture.draft("/eve/work").await);
+    let (team, restricted_sub) =
+        (&fixture.draft("/team").await, &fixture.draft("/team/work/sub").await);
     let (rotated, with_eve) =
         (work.with(|it| it.leaf.epoch += 1), sub.listing("eve", Role::Admin, None));
-    let in_eves_home =
-        |it: &mut ForgedRecord<'_>| (it.leaf.home, it.leaf.owner) = (eve_work.leaf.home, eve_work.leaf.owner);
+    let in_eves_home = |it: &mut ForgedRecord<'_>| {
+        (it.leaf.home, it.leaf.owner) = (eve_work.leaf.home, eve_work.leaf.owner)
+    };
     let (stat, access, shared) = (("stat", OWNER), ("access", OWNER), ("shared", GUEST));
     let (members, to_group, inside) =
         (("members", MEMBER), ("share with group", GUEST), ("access", MEMBER));

@@ -77,7 +77,8 @@ impl Keys {
         let blobs = submission.payloads.blobs.iter();
         self.blobs.extend(blobs.map(|blob| (payload_hash(blob), blob[..].into())));
         let ops = submission.bundle.ops.iter().map(|op| decode("op", op).unwrap()).enumerate();
-        ops.map(|(index, op)| self.read_op(&op, matches!(outcomes.get(index), Some(Ok(_))))).collect()
+        ops.map(|(index, op)| self.read_op(&op, matches!(outcomes.get(index), Some(Ok(_)))))
+            .collect()
     }
 
     fn read_op(&mut self, op: &Op, is_accepted: bool) -> Write {

@@ -86,7 +86,8 @@ impl Message {
         let mut fields = vec![Vec::new(); message.field.len()];
         while !bytes.is_empty() {
             let (tag, wire_type) = decode_key(&mut bytes).unwrap();
-            let field_index = message.field.iter().position(|it| it.number() == tag.cast_signed()).unwrap();
+            let field_index =
+                message.field.iter().position(|it| it.number() == tag.cast_signed()).unwrap();
             let number = decode_varint(&mut bytes).unwrap();
             let mut body = || bytes.split_to(number.try_into().unwrap());
             fields[field_index].push(match (wire_type, &message.field[field_index].type_name) {
@@ -144,10 +145,13 @@ impl Message {
 
     pub(crate) fn get(&self, site: &Site) -> Option<&Value> {
         let ((field_index, index), rest) = site.steps.split_first()?;
-        rest.iter().try_fold(self.fields[*field_index].get(*index)?, |value, (field_index, index)| match value {
-            Value::Message(inner) => inner.fields[*field_index].get(*index),
-            _ => None,
-        })
+        rest.iter().try_fold(
+            self.fields[*field_index].get(*index)?,
+            |value, (field_index, index)| match value {
+                Value::Message(inner) => inner.fields[*field_index].get(*index),
+                _ => None,
+            },
+        )
     }
 
     /// Replaces the value at a site with any number of values. Returns whether the site exists.

@@ -12,7 +12,9 @@ pub(super) fn apply_disk_limits(path: &Path, disk: DiskProfile) {
         return;
     }
     if found.is_dir() {
-        fs::read_dir(path).unwrap().for_each(|entry| apply_disk_limits(&entry.unwrap().path(), disk));
+        fs::read_dir(path)
+            .unwrap()
+            .for_each(|entry| apply_disk_limits(&entry.unwrap().path(), disk));
     }
     if !disk.keeps_modes {
         fs::set_permissions(path, fs::Permissions::from_mode(0o777)).unwrap();

@@ -78,7 +78,10 @@ fn create_random_tree(dir: &Path, random: &mut Rng, disk: DiskProfile, depth: u8
                 )
                 .unwrap();
                 let seconds = 1_750_000_000 + i64::from(variant) * 4;
-                set_time(&entry_path, seconds * 1_000_000_000 + i64::from(random.u8(..3)) * 700_000_001);
+                set_time(
+                    &entry_path,
+                    seconds * 1_000_000_000 + i64::from(random.u8(..3)) * 700_000_001,
+                );
             }
         }
     }

@@ -46,7 +46,11 @@ struct Parent {
 
 impl Parent {
     fn new(old_directory: &Arc<Directory>, audience: Audience) -> Self {
-        Self { old_directory: Arc::clone(old_directory), inode: old_directory.inode, audience: Arc::new(audience) }
+        Self {
+            old_directory: Arc::clone(old_directory),
+            inode: old_directory.inode,
+            audience: Arc::new(audience),
+        }
     }
 }
 
@@ -90,7 +94,9 @@ pub(super) async fn compare(
     }
     loop {
         comparison.locate_missing().await?;
-        let Some((path, old, current_dir)) = comparison.pending.pop() else { return Ok(comparison.plan) };
+        let Some((path, old, current_dir)) = comparison.pending.pop() else {
+            return Ok(comparison.plan);
+        };
         match comparison.directory(&path, &old, current_dir).await {
             // The user has no access to this directory's history.
             Err(error @ (ClientError::Denied { .. } | ClientError::Invalid { .. }))

@@ -12,7 +12,7 @@ use coffer_model::name::{FileName, RemotePath};
 use coffer_model::object::Kind;
 use futures_util::future::{FutureExt, join_all};
 
-use super::{Changed, Execution, Extra, IN_FLIGHT, Missing, TEMP_NAME_PREFIX, Plan};
+use super::{Changed, Execution, Extra, IN_FLIGHT, Missing, Plan, TEMP_NAME_PREFIX};
 use crate::metadata::inode::{join, nothing};
 use crate::metadata::verify::Traced;
 use crate::namespace::relink::Target;
@@ -60,7 +60,8 @@ impl<'a> EarlyDifferences<'a> {
 
     /// Whether a name can be linked only after these differences are resolved.
     pub(super) fn holds_back(&self, path: &RemotePath) -> bool {
-        !self.items.is_empty() && path.prefixes().any(|prefix| self.items.contains_key(&prefix.exact()))
+        !self.items.is_empty()
+            && path.prefixes().any(|prefix| self.items.contains_key(&prefix.exact()))
     }
 }
 
@@ -187,7 +188,8 @@ async fn move_out_of(
     let traced = trace(session, item).await?;
     let above = ancestors(&traced);
     let pairs = above.iter().zip(above.iter().skip(1)).rev();
-    let candidate_parents = pairs.filter(|((inode, _), _)| traced.is_live && directories.contains(inode));
+    let candidate_parents =
+        pairs.filter(|((inode, _), _)| traced.is_live && directories.contains(inode));
     let candidate_parents = candidate_parents.map(|(_, parent)| parent.clone()).collect();
     park(session, item, candidate_parents).await.map(|_| Parked::Safely)
 }
@@ -201,7 +203,8 @@ async fn park(
     let name = format!("{TEMP_NAME_PREFIX}{}", hex::encode(random_bytes::<8>()));
     let name: FileName = name.parse().map_err(|_| ClientError::Stopped)?;
     for (inode, directory) in directories {
-        let (path, bound_session) = (join(&directory, &name)?, session.within_inode(&directory, inode));
+        let (path, bound_session) =
+            (join(&directory, &name)?, session.within_inode(&directory, inode));
         let mut attempts = session.attempts(path.to_string());
         loop {
             let located = match bound_session.locate_to_link(&path, nothing()).await {

@@ -115,7 +115,9 @@ impl DownloadScan {
     }
 
     fn includes(&self, name: &FileName) -> bool {
-        self.selection.as_ref().is_none_or(|(it, relative_dir)| it.includes(relative_dir, name.as_str()))
+        self.selection
+            .as_ref()
+            .is_none_or(|(it, relative_dir)| it.includes(relative_dir, name.as_str()))
     }
 }
 

@@ -109,12 +109,14 @@ impl AccessSurvey {
                     .await?
                     .is_empty();
             if !is_missing && list == AccessList::Restricts {
-                survey.find_departed(session, (&found, &path), (root, remote_path), selection).await?;
+                survey
+                    .find_departed(session, (&found, &path), (root, remote_path), selection)
+                    .await?;
             }
             if is_missing || survey.departed.len() > DEPARTED_MAX {
-                survey
-                    .missing
-                    .get_or_insert_with(|| list.missing("not uploaded", &format!("{remote_path}/{path}")));
+                survey.missing.get_or_insert_with(|| {
+                    list.missing("not uploaded", &format!("{remote_path}/{path}"))
+                });
             }
         }
         Ok(survey)
@@ -206,7 +208,9 @@ impl Search {
                 && disk.is_same_time(stat.mtime_ns, *mtime_ns)
                 && !self.destination_vaults.contains(folder)
         });
-        origin.map_or(Ok(()), |(_, (_, remote_path))| Err(AccessList::Restricts.missing("not uploaded", remote_path)))
+        origin.map_or(Ok(()), |(_, (_, remote_path))| {
+            Err(AccessList::Restricts.missing("not uploaded", remote_path))
+        })
     }
 
     /// Searches a local directory. Unreadable entries are ignored: they cannot be uploaded, and the walk reports them.

@@ -141,9 +141,14 @@ impl Pass {
         let reappeared = async {
             let mut reappeared = Vec::new();
             for batch in names.chunks(QUERIES_PER_READ) {
-                let lookups = batch.iter().map(|(relative_path, _)| kind_at(source, root, relative_path));
-                for ((relative_path, kind), current_kind) in batch.iter().zip(try_join_all(lookups).await?) {
-                    if current_kind.is_some_and(|current_kind| kind.is_none_or(|kind| kind == current_kind)) {
+                let lookups =
+                    batch.iter().map(|(relative_path, _)| kind_at(source, root, relative_path));
+                for ((relative_path, kind), current_kind) in
+                    batch.iter().zip(try_join_all(lookups).await?)
+                {
+                    if current_kind
+                        .is_some_and(|current_kind| kind.is_none_or(|kind| kind == current_kind))
+                    {
                         reappeared.push(relative_path.clone());
                     }
                 }

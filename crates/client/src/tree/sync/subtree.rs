@@ -88,7 +88,8 @@ impl Examination<'_> {
                 }
                 return Ok(false);
             }
-            let (first_child_index, mut hasher) = (self.examined.removals.len(), DefaultHasher::new());
+            let (first_child_index, mut hasher) =
+                (self.examined.removals.len(), DefaultHasher::new());
             let (is_removable, kind, location) = match item {
                 Item::Local { dir, directory, name, seen } => {
                     let stat = &seen.stat;
@@ -111,7 +112,8 @@ impl Examination<'_> {
                     // Omit a directory's etag, which changes on key rotation.
                     (found.inode(), found.directory().is_none().then(|| found.etag()))
                         .hash(&mut hasher);
-                    let is_removable = self.remote(&path, &found, remote_path, source_has_symlinks).await?;
+                    let is_removable =
+                        self.remote(&path, &found, remote_path, source_has_symlinks).await?;
                     (is_removable, found.kind(), Location::Remote { directory, name: found.name })
                 }
             };
@@ -182,7 +184,8 @@ impl Examination<'_> {
         while let Some(page) = listing.next_page_restarting(&self.session.metadata).await? {
             for found in page {
                 let (name, found) = (found.name.clone(), Box::new(found));
-                let item = Item::Remote { directory: remote_path.clone(), found, source_has_symlinks };
+                let item =
+                    Item::Remote { directory: remote_path.clone(), found, source_has_symlinks };
                 is_removable &= self.child(path, &name, item).await?;
             }
         }

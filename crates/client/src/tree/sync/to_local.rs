@@ -306,7 +306,8 @@ impl Walk {
             true => Some(frame.target_dir()?.subdirectory(name.clone(), is_new, attributes).await?),
             false => None,
         };
-        let child_frame = Frame::new(display_path.to_owned(), frame.path.join(&name), directory, into);
+        let child_frame =
+            Frame::new(display_path.to_owned(), frame.path.join(&name), directory, into);
         if let Some(step) = step {
             let (parent, fetcher) = (frame.target_dir(), Arc::clone(&self.fetcher));
             let work = |permit| async move {
@@ -342,7 +343,8 @@ impl Walk {
             for (local, found) in batch.iter().zip(found) {
                 if !found.as_ref().is_some_and(Found::is_live) {
                     let display_path = below(&frame.display_path, local.name.as_str());
-                    let removes = self.schedule_removal(frame, &dir, local, display_path.clone()).await;
+                    let removes =
+                        self.schedule_removal(frame, &dir, local, display_path.clone()).await;
                     removed += usize::from(self.pass.record(&display_path, removes)? == Some(true));
                 }
             }
@@ -379,7 +381,8 @@ async fn compare(
     let compared = async {
         found.secret.keys()?;
         let (local_target, remote) = (local_target?, session.metadata.describe(&found)?);
-        let verdict = local_target.compare(&session, dir.as_ref(), (&remote, &found), checksum).await?;
+        let verdict =
+            local_target.compare(&session, dir.as_ref(), (&remote, &found), checksum).await?;
         Ok(Compared { placed: local_target, remote, verdict })
     };
     let compared = compared.await;

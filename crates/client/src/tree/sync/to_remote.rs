@@ -98,7 +98,14 @@ pub(super) async fn run(
         let (path, display_path, remote_path, remote) =
             (local.to_owned(), String::new(), remote_path.clone(), remote.clone());
         let walked = walk
-            .tree(Frame { path, display_path, remote_path, remote, is_new, scan_state: ScanState::Unread })
+            .tree(Frame {
+                path,
+                display_path,
+                remote_path,
+                remote,
+                is_new,
+                scan_state: ScanState::Unread,
+            })
             .await;
         if !walk.pass.remove_last(&remover, walked).await? {
             return walk.pass.finish().await;
@@ -123,7 +130,9 @@ impl Walk {
         while let Some(mut frame) = frames.pop() {
             pages -= usize::from(matches!(frame.scan_state, ScanState::Ahead(..)));
             let page_read = match replace(&mut frame.scan_state, ScanState::Unread) {
-                ScanState::Ahead(page_read, since) if since.elapsed() < READ_AHEAD_AGE_MAX => page_read,
+                ScanState::Ahead(page_read, since) if since.elapsed() < READ_AHEAD_AGE_MAX => {
+                    page_read
+                }
                 ScanState::Ahead(..) | ScanState::Unread => self.read(&frame, None),
                 ScanState::Begun(scan) if !scan.has_ended() => self.read(&frame, Some(scan)),
                 ScanState::Begun(scan) => {
@@ -254,14 +263,17 @@ impl Walk {
             (Verdict::Attributes(why), Some(remote)) => {
                 let work = |permit| async move {
                     let _permit = permit;
-                    uploader.update_attributes(&remote_path, (&local.stat, local.disk), &remote).await
+                    uploader
+                        .update_attributes(&remote_path, (&local.stat, local.disk), &remote)
+                        .await
                 };
                 self.pass.apply_difference(change(Step::Change(why)), work).await?;
             }
             _ if kind == Kind::Directory => {
                 let create = async {
-                    let new =
-                        uploader.begin_directory(&parent?, &local, &remote_path, existing.as_ref()).await?;
+                    let new = uploader
+                        .begin_directory(&parent?, &local, &remote_path, existing.as_ref())
+                        .await?;
                     uploader.finish_directory(new).await
                 };
                 let created = self.pass.apply_now(change(Step::Add), create).await?;
@@ -296,7 +308,8 @@ impl Walk {
         verdict: Verdict,
     ) -> Result<(), ClientError> {
         // A new directory needs no check: its whole subtree was checked before it was created.
-        let (Some(parent), Some((top, remote_path)), false) = (&frame.remote, &self.top, frame.is_new)
+        let (Some(parent), Some((top, remote_path)), false) =
+            (&frame.remote, &self.top, frame.is_new)
         else {
             return Ok(());
         };
@@ -305,7 +318,8 @@ impl Walk {
             Some(survey) => survey.clone()?,
             None => {
                 let survey =
-                    Box::pin(AccessSurvey::of(session, (top, remote_path), &self.root, options)).await;
+                    Box::pin(AccessSurvey::of(session, (top, remote_path), &self.root, options))
+                        .await;
                 self.survey.insert(survey.map(Arc::new)).clone()?
             }
         };
@@ -333,7 +347,8 @@ impl Walk {
         let rename = async {
             // Guard only files by etag: a directory's etag changes with its key, which the rename may rotate.
             let source = found.directory().is_none().then(|| found.etag());
-            let (from, to) = (join(&frame.remote_path, &found.name)?, join(&frame.remote_path, name)?);
+            let (from, to) =
+                (join(&frame.remote_path, &found.name)?, join(&frame.remote_path, name)?);
             session.rename_if(&from, &to, &Guards { source, target: Some(String::new()) }).await?;
             let renamed = session.metadata.look_up(parent, name).await?;
             let renamed = renamed.filter(|it| it.is_live() && it.inode() == found.inode());

@@ -131,12 +131,15 @@ impl Verification {
         let departure = matching_entry
             .and_then(|held| held.ended)
             .filter(|(_, departure)| departure.how != DepartureKind::Replaced);
-        item.status = departure.filter(|_| item.is_retained).map(|(_, departure)| EntryStatus::Ended(departure));
+        item.status = departure
+            .filter(|_| item.is_retained)
+            .map(|(_, departure)| EntryStatus::Ended(departure));
         Ok(())
     }
 
     async fn search_log(&self, items: &mut [&mut Vanished]) -> Result<(), ClientError> {
-        let mut unexplained: Vec<&mut Vanished> = items.iter_mut().map(|item| &mut **item).collect();
+        let mut unexplained: Vec<&mut Vanished> =
+            items.iter_mut().map(|item| &mut **item).collect();
         for _ in 0..ROTATIONS_MAX {
             let Some(from) = unexplained.iter().map(|item| item.leaf.1).min() else { break };
             let entry =
@@ -183,8 +186,8 @@ impl Verification {
                 && *at >= departure.at
                 && (is_group || Some(*author) == owner)
         });
-        let age_ms =
-            (connection.transport.local_ms() + CLOCK_SKEW_MS_MAX).saturating_sub(departure.at.unix_ms());
+        let age_ms = (connection.transport.local_ms() + CLOCK_SKEW_MS_MAX)
+            .saturating_sub(departure.at.unix_ms());
         match request {
             Some(request) => EntryStatus::Purged(departure, request.author),
             None if age_ms >= item.record.seen.retention_ms => EntryStatus::Expired(departure),

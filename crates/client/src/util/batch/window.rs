@@ -52,8 +52,10 @@ impl Window {
             self.bytes = scale_to_target(call.in_flight_at_start).clamp(BYTES_MIN, self.bytes);
         } else if elapsed < TARGET_TRANSFER_TIME {
             // The call may have overtaken earlier ones, so only its own bytes measure the link speed.
-            self.bytes =
-                self.bytes.max(scale_to_target(call.bytes)).max(call.in_flight_at_start + call.bytes);
+            self.bytes = self
+                .bytes
+                .max(scale_to_target(call.bytes))
+                .max(call.in_flight_at_start + call.bytes);
         }
     }
 

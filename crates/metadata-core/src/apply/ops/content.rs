@@ -15,7 +15,7 @@ use coffer_model::object::{
 use coffer_model::op::{Base, Change, HeadChange, Rejection, Rule};
 use coffer_model::time::LogTime;
 
-use super::{QuotaLimit, ENTRY_BYTES, Step, check_entry, expect, invalid, length};
+use super::{ENTRY_BYTES, QuotaLimit, Step, check_entry, expect, invalid, length};
 use crate::apply::tree::inode_state;
 use crate::apply::{OpError, collect, pending_purge};
 use crate::state::{
@@ -195,7 +195,10 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
 
     pub(super) fn set_attrs(&mut self, attrs: &Change<InodeId, AttrsLeaf>) -> Result<(), OpError> {
         let location = self.writable(&attrs.key)?;
-        if self.writable_key_generation(&location)?.is_some_and(|generation| generation != attrs.leaf.generation) {
+        if self
+            .writable_key_generation(&location)?
+            .is_some_and(|generation| generation != attrs.leaf.generation)
+        {
             return Err(Rejection::KeysStale.into());
         }
         self.replace_attrs(attrs)
@@ -378,7 +381,9 @@ fn fresh_chunks(
         let previous = manifest::read(pages, from.root, from.slots, start, start + FANOUT)?;
         for (slot, content) in page {
             match content {
-                Slot::Chunk(chunk) if !previous.contains(&(*slot, *chunk)) => new_chunks.push(*chunk),
+                Slot::Chunk(chunk) if !previous.contains(&(*slot, *chunk)) => {
+                    new_chunks.push(*chunk)
+                }
                 _ => {}
             }
         }

@@ -97,7 +97,11 @@ impl<T: Tables> Step<'_, '_, T> {
 
     /// Whether a move leaves or enters a directory that was itself moved in, and so hides earlier history from some
     /// readers.
-    pub(super) fn crosses_adopted_directory(&self, from: &Location, into: &Location) -> Result<bool, OpError> {
+    pub(super) fn crosses_adopted_directory(
+        &self,
+        from: &Location,
+        into: &Location,
+    ) -> Result<bool, OpError> {
         let above = |place: &Location| BTreeSet::from_iter(place.levels.iter().map(|it| it.inode));
         for directory in above(from).symmetric_difference(&above(into)) {
             if load::<u64>(self.tables, Table::Adopted, directory.as_bytes())?.is_some() {
@@ -126,7 +130,9 @@ impl<T: Tables> Step<'_, '_, T> {
         let (owner, at) = (owner(self.tables, &item.home)?, self.at.sequence);
         let continuing_readers = before.principals.intersection(&after.principals);
         let (mut readers, mut item_readers) = (Vec::new(), Readers::at(item));
-        for principal in continuing_readers.filter(|principal| Some(**principal) != owner).take(READERS_MAX) {
+        for principal in
+            continuing_readers.filter(|principal| Some(**principal) != owner).take(READERS_MAX)
+        {
             let since =
                 item_readers.find(self.tables, *principal, self.context.time)?.map(|it| it.since);
             readers.extend(since.filter(|since| *since < at).map(|since| (*principal, since)));

@@ -15,7 +15,8 @@ use crate::apply::tree::{inode_state, locate_any};
 use crate::apply::{OpError, migration, pending_purge};
 use crate::state::{
     ATTRS_TAG, CORE_VERSION_HISTORY, EntryHistory, InodeState, IntervalBound, OpRef, Row, Usage,
-    entry_key, former_key, previous_name_key, load, previous_attrs_key, trash_by_home_key, trash_key,
+    entry_key, former_key, load, previous_attrs_key, previous_name_key, trash_by_home_key,
+    trash_key,
 };
 use crate::tables::{Overlay, Table, TableError, Tables};
 
@@ -92,8 +93,10 @@ impl<T: Tables> Step<'_, '_, T> {
             if self.keeps_history() {
                 let is_restore = displaced.leaf.inode == entry.leaf.inode;
                 let before = displaced.note()?.before;
-                let replaced_by = IntervalBound { at: row.at, time: row.time, hash: row.hash, versions: 0 };
-                let total_versions = archive_entry(self.tables, &entry.key, displaced, replaced_by)?;
+                let replaced_by =
+                    IntervalBound { at: row.at, time: row.time, hash: row.hash, versions: 0 };
+                let total_versions =
+                    archive_entry(self.tables, &entry.key, displaced, replaced_by)?;
                 let before = if is_restore { before } else { total_versions };
                 row = row.with_history(&EntryHistory { before, ..EntryHistory::default() });
                 self.tables.delete(Table::Removed, &key);
@@ -140,7 +143,11 @@ impl<T: Tables> Step<'_, '_, T> {
         let own_bound =
             IntervalBound { at: old_row.at, time: old_row.time, hash: old_row.hash, versions: 0 };
         entry_history.first.get_or_insert(own_bound);
-        self.tables.put(Table::Entries, &entry_key(&entry.key), encode(&row.with_history(&entry_history)));
+        self.tables.put(
+            Table::Entries,
+            &entry_key(&entry.key),
+            encode(&row.with_history(&entry_history)),
+        );
         Ok(())
     }
 
@@ -175,7 +182,8 @@ impl<T: Tables> Step<'_, '_, T> {
             return Ok(());
         }
         migration::migrate_trash_row(self.tables, &last_entry.directory, inode)?;
-        if let Some(row) = current_entry(self.tables, last_entry)?.filter(|row| row.leaf.inode == *inode)
+        if let Some(row) =
+            current_entry(self.tables, last_entry)?.filter(|row| row.leaf.inode == *inode)
         {
             migration::migrate_before_reuse(self.tables, *last_entry, row)?;
         }

@@ -55,7 +55,11 @@ impl<T: Tables> Step<'_, '_, T> {
         expect(Object::Entry(to.key), target.as_ref(), to.expected)?;
         self.check_restricted(&inode, &source.leaf, &home)?;
         self.check_adopted(&source.leaf, &to.leaf)?;
-        self.check_key((&from.key, &source.leaf, &source_location), (&to.leaf, &location), new_key)?;
+        self.check_key(
+            (&from.key, &source.leaf, &source_location),
+            (&to.leaf, &location),
+            new_key,
+        )?;
         let replaced = target.as_ref().filter(|target| target.leaf.state == EntryState::Live);
         let replaced_live = replaced.is_some();
         if let Some(target) = replaced {

@@ -48,7 +48,8 @@ impl<T: Tables> Step<'_, '_, T> {
             Revocation::Revokes(_) => self.allowance = QuotaLimit::Unbounded,
             Revocation::Reinstates(reinstated) => {
                 let keys: Vec<MemberKey> = parse(Table::AccessRecords, &row.second_payload)?;
-                let key_holders = members.iter().zip(&keys).filter(|(_, key)| !key.sealed.is_empty());
+                let key_holders =
+                    members.iter().zip(&keys).filter(|(_, key)| !key.sealed.is_empty());
                 // Only a member with the highest role among those who still have the key can be reinstated.
                 let highest = key_holders.clone().map(|(member, _)| member.role).max();
                 if !key_holders.into_iter().any(|(member, _)| {

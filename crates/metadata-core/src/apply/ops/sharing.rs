@@ -528,7 +528,9 @@ impl<T: Tables> Step<'_, '_, T> {
         self.index_members(inode, &previous.members, &members)?;
         if leaf.restricted != previous.restricted {
             let delta = if leaf.restricted { 1 } else { -1 };
-            add_restricted(self.tables, Some(location), |count| count.saturating_add_signed(delta))?;
+            add_restricted(self.tables, Some(location), |count| {
+                count.saturating_add_signed(delta)
+            })?;
         }
         self.charge(&location.home, inode, Usage { bytes, inodes: 0, rows: 0 })
     }

@@ -37,7 +37,9 @@ impl OpBuilder<'_> {
             .filter(|(id, item)| directory(item.kind) && self.is_own(id) && self.world.alive(*id))
             .map(|(id, _)| id)
             .collect();
-        choose(pick / 16, &wanted).or_else(|| choose(pick / 16, &valid_targets)).expect("a home's root")
+        choose(pick / 16, &wanted)
+            .or_else(|| choose(pick / 16, &valid_targets))
+            .expect("a home's root")
     }
 
     /// Picks a target file, usually a live one of the user's.

@@ -125,7 +125,8 @@ fn registration_must_match_signing_key() {
     }
     // Reusing a principal ID fails authentication with another key, and is a conflict with the same key.
     let mut fixture = Fixture::new();
-    let mut same_id_user = User { principal: fixture.alice.principal, ..User::unregistered("carol") };
+    let mut same_id_user =
+        User { principal: fixture.alice.principal, ..User::unregistered("carol") };
     let reply = register(&mut fixture, &mut same_id_user, |_, _| {});
     assert_eq!(reply, Reply::Refused(BundleRejection::Signature));
     let mut same_id_user = User { identity: fixture.alice.identity.clone(), ..same_id_user };

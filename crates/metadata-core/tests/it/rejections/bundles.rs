@@ -253,14 +253,16 @@ fn retry_returns_original_result() {
     let mut from_new_session = fixture.alice.header(&fixture.cluster);
     from_new_session.request = header.request;
     let draft = fixture.valid_draft();
-    let from_new_session = submission(from_new_session.sign(&draft.ops, &fixture.alice.session), &draft);
+    let from_new_session =
+        submission(from_new_session.sign(&draft.ops, &fixture.alice.session), &draft);
     assert_eq!(fixture.cluster.submit(&from_new_session), expected);
 
     // Request IDs are scoped per user.
     let mut bobs_request = fixture.bob.header(&fixture.cluster);
     bobs_request.request = header.request;
     let bobs_request = submission(bobs_request.sign(&draft.ops, &fixture.bob.session), &draft);
-    let Reply::Bundle { outcomes, repeated: false, .. } = fixture.cluster.submit(&bobs_request) else {
+    let Reply::Bundle { outcomes, repeated: false, .. } = fixture.cluster.submit(&bobs_request)
+    else {
         panic!("not Bob's own answer")
     };
     assert_eq!(outcomes, [Err(Rejection::Denied)]);

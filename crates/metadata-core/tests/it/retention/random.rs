@@ -115,7 +115,9 @@ impl World {
         for (at, snapshot) in past {
             let (shown, next) = (self.tree_at(*at), past.range(at + 1..).next());
             if *at > purge_revision
-                && retained_revisions.iter().any(|it| it >= at && next.is_none_or(|(next, _)| it < next))
+                && retained_revisions
+                    .iter()
+                    .any(|it| it >= at && next.is_none_or(|(next, _)| it < next))
             {
                 assert_eq!(&shown, snapshot, "revision {at}");
             }

@@ -94,7 +94,11 @@ fn saved_versions_survive_expiry_and_trash_purge() {
             let mut purged = World::with_saves(version, editor);
             purged.request(directory_target(purged.home), TRASH);
             purged.advance_time(HOLD_MS);
-            assert_eq!([expiring.old_version_count(), purged.old_version_count()], [kept; 2], "{editor:?} {version}");
+            assert_eq!(
+                [expiring.old_version_count(), purged.old_version_count()],
+                [kept; 2],
+                "{editor:?} {version}"
+            );
             assert_eq!(query::next_purge(&expiring.cluster.tables).unwrap(), None);
         }
     }
@@ -126,7 +130,10 @@ fn version_purge_frees_predicted_size() {
         let expected = used(&world) - versions;
         world.request(target, VERSIONS);
         world.advance_time(HOLD_MS);
-        assert_eq!((world.old_version_count(), world.versions("f3"), used(&world)), (0, 1, expected));
+        assert_eq!(
+            (world.old_version_count(), world.versions("f3"), used(&world)),
+            (0, 1, expected)
+        );
         assert!(has_gap(&world.cluster.tables, &docs, before - 8).unwrap(), "{editor:?}");
     }
 }

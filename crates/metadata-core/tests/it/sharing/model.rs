@@ -36,7 +36,9 @@ impl Model {
                 let gives = |(listed, role, until): &(usize, Role, Option<LogTime>)| {
                     let is_unexpired = until.is_none_or(|until| until > now);
                     match group_role {
-                        Some(group_role) if *listed == TEAM && is_unexpired => Some(*role.min(&group_role)),
+                        Some(group_role) if *listed == TEAM && is_unexpired => {
+                            Some(*role.min(&group_role))
+                        }
                         _ => (*listed == person && is_unexpired).then_some(*role),
                     }
                 };
@@ -141,8 +143,9 @@ impl Scenario {
     }
 
     fn pick(&self, pick: Pick, eligible: impl Fn(usize, &Node) -> bool) -> Option<usize> {
-        let eligible: Vec<usize> =
-            (0..self.model.nodes.len()).filter(|at| eligible(*at, &self.model.nodes[*at])).collect();
+        let eligible: Vec<usize> = (0..self.model.nodes.len())
+            .filter(|at| eligible(*at, &self.model.nodes[*at]))
+            .collect();
         eligible.get(usize::from(pick) % eligible.len().max(1)).copied()
     }
 

@@ -99,8 +99,15 @@ fn moved_in_item_hides_its_history() {
         let versions =
             query::versions(tables, world.principal_of(person), &letter, None, 9).unwrap().0.len();
         let fields = query::Want { head: true, ..query::Want::default() };
-        let past =
-            query::list_at(tables, world.principal_of(person), &private, None, 9, &fields, earlier_revision);
+        let past = query::list_at(
+            tables,
+            world.principal_of(person),
+            &private,
+            None,
+            9,
+            &fields,
+            earlier_revision,
+        );
         (versions, past.is_ok())
     };
     assert_eq!((seen(&world, ALICE), seen(&world, BOB)), ((3, true), (1, false)));

@@ -109,7 +109,8 @@ async fn calls_are_counted_and_audited_with_reason() {
         assert_eq!(line["user_agent"], "tool/1.2");
     }
     assert!(text.contains("coffer_refused_total{reason=\"NOT_YOURS\"} 2"), "{text}");
-    let ok_counter_line = "grpc_code=\"OK\",grpc_method=\"Good\",grpc_service=\"a.B\",grpc_type=\"unary\"} 1";
+    let ok_counter_line =
+        "grpc_code=\"OK\",grpc_method=\"Good\",grpc_service=\"a.B\",grpc_type=\"unary\"} 1";
     assert!(text.contains(ok_counter_line), "{text}");
 }
 

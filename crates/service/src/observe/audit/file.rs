@@ -228,7 +228,10 @@ mod tests {
             log.write(line.as_bytes());
             log.flush();
         }
-        assert_eq!(std::fs::read_to_string(moved_dir.join("audit.jsonl")).unwrap(), "first\nsecond\n");
+        assert_eq!(
+            std::fs::read_to_string(moved_dir.join("audit.jsonl")).unwrap(),
+            "first\nsecond\n"
+        );
         std::fs::create_dir(&log_dir).unwrap();
         log.flush();
         log.write(b"third");

@@ -176,10 +176,17 @@ async fn exports_spans_and_logs_without_call_data() {
     let mut bytes: Vec<u8> = Vec::new();
     collected.spans.iter().for_each(|export_request| export_request.encode(&mut bytes).unwrap());
     collected.lines.iter().for_each(|export_request| export_request.encode(&mut bytes).unwrap());
-    assert!(bytes.windows(6).any(|window| window == b"a.B/Go"), "the search must find exported strings");
-    assert!(!bytes.windows(CANARY.len()).any(|window| window == CANARY.as_bytes()), "{collected:?}");
+    assert!(
+        bytes.windows(6).any(|window| window == b"a.B/Go"),
+        "the search must find exported strings"
+    );
+    assert!(
+        !bytes.windows(CANARY.len()).any(|window| window == CANARY.as_bytes()),
+        "{collected:?}"
+    );
 
-    let resources = collected.spans.iter().flat_map(|export_request| &export_request.resource_spans);
+    let resources =
+        collected.spans.iter().flat_map(|export_request| &export_request.resource_spans);
     let resources: Vec<_> = resources.collect();
     resources.iter().for_each(|it| check_resource(&it.resource.as_ref().unwrap().attributes));
     let spans: Vec<_> = resources
@@ -265,7 +272,10 @@ async fn nested_call_propagates_trace() {
     assert_eq!(collected.parents, [None]);
     let span = &collected.spans[0].resource_spans[0].scope_spans[0].spans[0];
     let expected_traceparent = Some(format!("00-{TRACE_ID}-{}-01", hex::encode(&span.span_id)));
-    assert_eq!(downstream.0.lock().parents, [expected_traceparent.clone(), expected_traceparent, None]);
+    assert_eq!(
+        downstream.0.lock().parents,
+        [expected_traceparent.clone(), expected_traceparent, None]
+    );
 }
 
 #[tokio::test]

@@ -51,7 +51,10 @@ fn cluster_binding_is_permanent() {
         identity.bind(&CLUSTER_A).unwrap();
         let error = identity.bind(&CLUSTER_B).unwrap_err();
         assert!(
-            matches!(error, IdentityError::ForeignVolume { expected: CLUSTER_B, found: CLUSTER_A, .. }),
+            matches!(
+                error,
+                IdentityError::ForeignVolume { expected: CLUSTER_B, found: CLUSTER_A, .. }
+            ),
             "{error:?}"
         );
         *identity.id()

@@ -438,7 +438,8 @@ impl Client {
         }
         let mut request = with_header(message, &attempt.proof);
         request.set_timeout(attempt.time);
-        let answer = timeout(attempt.time + Duration::from_secs(1), plain(attempt.channel, request)).await;
+        let answer =
+            timeout(attempt.time + Duration::from_secs(1), plain(attempt.channel, request)).await;
         Ok(answer.map_err(|_| Status::deadline_exceeded("it is late"))??.into_inner())
     }
 

@@ -84,10 +84,17 @@ impl Auditor {
     pub(super) async fn cross_check(&mut self, attempt: &Attempt) {
         let (claims, sent): (Vec<_>, Vec<_>) = std::mem::take(&mut self.claims).into_iter().unzip();
         let check = encode(&Check { claims: claims.clone() }).into();
-        let Ok((reply, checker_claim)) = self.ask(attempt, Method::Check, check).await else { return };
+        let Ok((reply, checker_claim)) = self.ask(attempt, Method::Check, check).await else {
+            return;
+        };
         let verdicts: Vec<Verdict> = decode("verdicts", &reply.answer).unwrap();
         for ((claim, sent), verdict) in claims.iter().zip(sent).zip(&verdicts) {
-            match judge(claim, &checker_claim.signed, verdict, sent.elapsed().as_millis().try_into().ok()) {
+            match judge(
+                claim,
+                &checker_claim.signed,
+                verdict,
+                sent.elapsed().as_millis().try_into().ok(),
+            ) {
                 CrossCheckResult::Confirms => CONFIRMED.set(CONFIRMED.get() + 1),
                 CrossCheckResult::Abstains => {}
                 CrossCheckResult::Contradicts(how) => {
@@ -113,7 +120,8 @@ impl Auditor {
         ask.set_timeout(attempt.time);
         set_wrapped_method(&mut ask, method.name());
         let reply =
-            timeout(attempt.time + Duration::from_secs(1), directory(&attempt.channel).ask(ask)).await;
+            timeout(attempt.time + Duration::from_secs(1), directory(&attempt.channel).ask(ask))
+                .await;
         let reply = reply.map_err(|_| Status::deadline_exceeded("it is late"))??.into_inner();
         let signed = reply.statement_for(&request).unwrap();
         Ok((reply, Claim { signed, subject: Subject::Read { request, message: message.to_vec() } }))

@@ -190,7 +190,8 @@ fn injected_duplicate_apply_is_detected() {
 fn injected_resurrection_is_detected_and_shrunk() {
     const EXPECTED_TEXT: &str = "brought back what was deleted";
     let files = Files::prepared();
-    let (script, verdict) = detect_flaw(&files, Kind::Mixed, Flaw::IgnoresTombstones, EXPECTED_TEXT);
+    let (script, verdict) =
+        detect_flaw(&files, Kind::Mixed, Flaw::IgnoresTombstones, EXPECTED_TEXT);
     let (faults, records) = (verdict.faults, verdict.records);
     let is_halved = |it: &Verdict| it.faults <= faults / 2 && it.records <= records / 2;
     let (shortest, verdict) = shrink(&files, &script, verdict, is_halved);

@@ -229,8 +229,15 @@ fn exercise_command_line(cluster: &Cluster, canaries: &mut Canaries) -> Vec<Vec<
     );
     coffer(&["passwd", "--new-password-file", &new_password]);
     let code_file = write("code", code.as_bytes());
-    let recover =
-        ["recover", "alice", "--json", "--code-file", &code_file, "--new-password-file", &recovered_password];
+    let recover = [
+        "recover",
+        "alice",
+        "--json",
+        "--code-file",
+        &code_file,
+        "--new-password-file",
+        &recovered_password,
+    ];
     let second_code = code_of(&cluster.coffer("alice", &recover).unwrap());
     canaries.add(&second_code);
     canaries.add(second_code.replace('-', ""));
@@ -421,7 +428,12 @@ async fn exercise_files_api(channel: &Channel, canaries: &mut Canaries) -> Vec<V
     };
     rejected(client.put(with_token(token, stale)).await.map(drop));
     let path_below_file = format!("{notes}/canary-below-a-file-9a9a");
-    rejected(client.put(put(&path_below_file, "canary-refused-text-8282".to_owned(), "")).await.map(drop));
+    rejected(
+        client
+            .put(put(&path_below_file, "canary-refused-text-8282".to_owned(), ""))
+            .await
+            .map(drop),
+    );
     let bad_token =
         with_token("canary-token-that-is-none-7c7c", get("/gwen/canary-odd-token-5858"));
     rejected(client.get(bad_token).await.map(drop));

@@ -199,7 +199,10 @@ fn file_lifecycle_in_gateway_custody() {
         };
         client.remove(with_token(&token, request_all)).await.unwrap();
         let not_found_error = get(&channel, &token, "/alice/a/b/notes").await.unwrap_err();
-        assert_eq!((not_found_error.code(), reason(&not_found_error)), (Code::NotFound, "FILE_NOT_FOUND".to_owned()));
+        assert_eq!(
+            (not_found_error.code(), reason(&not_found_error)),
+            (Code::NotFound, "FILE_NOT_FOUND".to_owned())
+        );
         let undelete = pb::RestoreRequest {
             path: "/alice/a".to_owned(),
             version: 0,
@@ -406,7 +409,8 @@ fn multipart_and_streamed_uploads_round_trip() {
         let channel = channel(&cluster, &cluster.address);
         let token = register(&channel, "alice").await;
         let mut client = files(&channel);
-        let content: Vec<u8> = (0..5_500_000u32).map(|position| (position / 7 % 251) as u8).collect();
+        let content: Vec<u8> =
+            (0..5_500_000u32).map(|position| (position / 7 % 251) as u8).collect();
 
         let start =
             pb::StartUploadRequest { path: "/alice/pieces".to_owned(), ..Default::default() };
@@ -420,9 +424,14 @@ fn multipart_and_streamed_uploads_round_trip() {
         let mut position = 0;
         while position < content.len() {
             let written = client.write_upload(with_token(&token, piece(position, 1_300_001))).await;
-            let repeated = client.write_upload(with_token(&token, piece(position, 1_300_001))).await;
+            let repeated =
+                client.write_upload(with_token(&token, piece(position, 1_300_001))).await;
             let next = written.unwrap().into_inner().next_offset;
-            assert_eq!(repeated.unwrap().into_inner().next_offset, next, "a repeated part is ignored");
+            assert_eq!(
+                repeated.unwrap().into_inner().next_offset,
+                next,
+                "a repeated part is ignored"
+            );
             position = next as usize;
         }
         let gap = pb::WriteUploadRequest { offset: content.len() as u64 + 1, ..piece(0, 1) };
@@ -434,7 +443,8 @@ fn multipart_and_streamed_uploads_round_trip() {
             upload_id: upload_id.clone(),
             length: Some(length as u64),
         };
-        let incomplete_error = client.finish_upload(with_token(&token, finish(17))).await.unwrap_err();
+        let incomplete_error =
+            client.finish_upload(with_token(&token, finish(17))).await.unwrap_err();
         assert_eq!(reason(&incomplete_error), "UPLOAD_INCOMPLETE");
         for _ in 0..2 {
             let done =
@@ -529,7 +539,8 @@ fn token_works_on_any_gateway_until_logout() {
         assert_eq!(get(&second_gateway, &token, "/alice/file").await.unwrap(), "content");
 
         // Each login has its own session, and ending one does not affect the other.
-        let second_token = login(&second_gateway, "alice", "canary-password-of-alice-31d6").await.unwrap();
+        let second_token =
+            login(&second_gateway, "alice", "canary-password-of-alice-31d6").await.unwrap();
         assert_ne!(second_token, token);
         assert_eq!(get(&first_gateway, &second_token, "/alice/file").await.unwrap(), "content");
         (token, second_token)
@@ -682,7 +693,8 @@ fn slow_downloads_do_not_block_others() {
                 let request = pb::GetStreamRequest { path: path.clone(), ..Default::default() };
                 // Use a separate connection, because a stalled stream blocks others on the same one.
                 let dedicated_channel = channel(&cluster, &cluster.address);
-                let stream = files(&dedicated_channel).get_stream(with_token(&token, request)).await;
+                let stream =
+                    files(&dedicated_channel).get_stream(with_token(&token, request)).await;
                 let mut stream = stream.unwrap().into_inner();
                 stream.message().await.unwrap().unwrap();
                 stalled_streams.push(stream);
@@ -740,8 +752,10 @@ fn servers_store_no_plaintext() {
     let mut found = Vec::new();
     all_files(&cluster.cluster_dir(), &mut found);
     let key = &token[token.len() - 64..];
-    let key_bytes: Vec<u8> =
-        (0..64).step_by(2).map(|position| u8::from_str_radix(&key[position..position + 2], 16).unwrap()).collect();
+    let key_bytes: Vec<u8> = (0..64)
+        .step_by(2)
+        .map(|position| u8::from_str_radix(&key[position..position + 2], 16).unwrap())
+        .collect();
     let canaries: [&[u8]; 10] = [
         b"canary-folder-07aa",
         b"canary-name-5d1f",

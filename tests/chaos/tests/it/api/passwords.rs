@@ -48,11 +48,16 @@ fn old_password_cannot_decrypt_saved_keyring() {
     let id = runtime.block_on(cluster_id(&gateway));
     let old_password = password("alice");
     let saved_keyring = runtime.block_on(copy_of_keyring(&gateway, id));
-    assert!(runtime.block_on(can_decrypt(&gateway, &saved_keyring, &old_password)), "before the change");
+    assert!(
+        runtime.block_on(can_decrypt(&gateway, &saved_keyring, &old_password)),
+        "before the change"
+    );
 
     let new_password_file = cluster.work_dir().unwrap().join("new-password");
     fs::write(&new_password_file, "another long password\n").unwrap();
-    cluster.coffer("alice", &["passwd", "--new-password-file", new_password_file.to_str().unwrap()]).unwrap();
+    cluster
+        .coffer("alice", &["passwd", "--new-password-file", new_password_file.to_str().unwrap()])
+        .unwrap();
     assert!(!runtime.block_on(can_decrypt(&gateway, &saved_keyring, &old_password)));
     let current_keyring = runtime.block_on(copy_of_keyring(&gateway, id));
     assert!(!runtime.block_on(can_decrypt(&gateway, &current_keyring, &old_password)));

@@ -19,13 +19,17 @@ fn concurrent_puts_succeed_without_starving_others() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let alice_channel = channel(&cluster, &cluster.address);
-        let (alice, bob) = (register(&alice_channel, "alice").await, register(&alice_channel, "bob").await);
+        let (alice, bob) =
+            (register(&alice_channel, "alice").await, register(&alice_channel, "bob").await);
         let bob_channel = channel(&cluster, &cluster.address);
         put(&bob_channel, &bob, "/bob/file", "content").await.unwrap();
 
         let done = AtomicUsize::new(0);
         let puts = (0..PUTS).map(async |number| {
-            assert_eq!(put(&alice_channel, &alice, &format!("/alice/{number}"), "x").await.unwrap(), 1);
+            assert_eq!(
+                put(&alice_channel, &alice, &format!("/alice/{number}"), "x").await.unwrap(),
+                1
+            );
             done.fetch_add(1, Ordering::Relaxed);
         });
         let other_read = async {

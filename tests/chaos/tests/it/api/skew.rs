@@ -92,7 +92,8 @@ fn newer_client_is_served_or_rejected() {
             torrent: None,
             labels: BTreeMap::from([("colour".to_owned(), 7)]),
         };
-        let put: pb::PutResponse = call(&channel, &token, method, future_put.clone()).await.unwrap();
+        let put: pb::PutResponse =
+            call(&channel, &token, method, future_put.clone()).await.unwrap();
         assert_eq!(put.file.unwrap().version, 1);
         assert_eq!(content(&channel, &token, "/alice/file").await, b"what was put");
 

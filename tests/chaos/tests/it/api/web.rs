@@ -51,7 +51,10 @@ fn configured_origin_can_use_grpc_web() {
         wait_for_gateway(&channel(&cluster, &web_gateway.address)).await;
         let response = register(&cluster, &web_gateway.address, "alice").await.unwrap();
         assert!(response.starts_with("HTTP/1.1 200"), "{response}");
-        assert!(response.contains(&format!("access-control-allow-origin: {ALLOWED_ORIGIN}")), "{response}");
+        assert!(
+            response.contains(&format!("access-control-allow-origin: {ALLOWED_ORIGIN}")),
+            "{response}"
+        );
         assert!(response.contains("coffer_") && response.contains("grpc-status:0"), "{response}");
         let response = register(&cluster, &cluster.address, "bob").await;
         assert!(response.is_err(), "the other gateway speaks gRPC alone: {response:?}");
@@ -61,8 +64,10 @@ fn configured_origin_can_use_grpc_web() {
 #[test]
 fn invalid_origin_fails_startup() {
     let cluster = Cluster::start().unwrap();
-    let mut gateway =
-        Gateway::start_with_env(&cluster, &[(WEB_ORIGINS_VARIABLE, "https://files.example.org/app")]);
+    let mut gateway = Gateway::start_with_env(
+        &cluster,
+        &[(WEB_ORIGINS_VARIABLE, "https://files.example.org/app")],
+    );
     assert!(!gateway.child.wait().unwrap().success());
     let stderr = fs::read_to_string(cluster.cluster_dir().join("second-gateway-errors")).unwrap();
     assert!(stderr.contains("web_origins") && stderr.contains("without a path"), "{stderr}");

@@ -74,7 +74,10 @@ fn decoy_survives_rename_and_leader_change() {
     assert_eq!(code("alice", &["alerts", "expect", "000000000000", "--admin-key", &admin]), 3);
     alice(&["alerts", "expect", id, "--for", "1d", "--admin-key", &admin]);
     let expected = ["protection_lowered cluster active", "watched user bob expected"];
-    assert_eq!(summarise_findings(&json(&cluster, "alice", &["alerts", "--admin-key", &admin])), expected);
+    assert_eq!(
+        summarise_findings(&json(&cluster, "alice", &["alerts", "--admin-key", &admin])),
+        expected
+    );
     cluster.stop().unwrap();
 
     // Replaying the saved logs yields the same findings, even with a damaged line.
@@ -101,7 +104,11 @@ fn decoy_survives_rename_and_leader_change() {
     );
     assert!(String::from_utf8(from_merged_file.stderr).unwrap().contains("file:3: skipped"));
     assert_eq!(from_merged_file.stdout, from_member_logs.stdout);
-    assert_eq!(detect(&[file.to_str().unwrap(); 2]).stdout, from_member_logs.stdout, "copies count once");
+    assert_eq!(
+        detect(&[file.to_str().unwrap(); 2]).stdout,
+        from_member_logs.stdout,
+        "copies count once"
+    );
     let replayed = summarise_findings(&serde_json::from_slice(&from_merged_file.stdout).unwrap());
     assert_eq!(replayed, ["protection_lowered cluster active", "watched user bob active"]);
 
@@ -110,7 +117,11 @@ fn decoy_survives_rename_and_leader_change() {
         json(&cluster, "alice", &[&["alerts"], args, &["--admin-key", &admin]].concat())
     };
     // A new leader may need a few seconds to fetch the newest findings.
-    wait_for("both findings", || Ok((summarise_findings(&as_admin(&[])) == expected).then_some(()))).unwrap();
+    wait_for(
+        "both findings",
+        || Ok((summarise_findings(&as_admin(&[])) == expected).then_some(())),
+    )
+    .unwrap();
     as_admin(&["unexpect", id]);
     let log = ["audit", "log", "--action", "expect_finding", "--admin-key", &admin];
     assert!(cluster.coffer("alice", &log).unwrap().contains("unexpect_finding"));
@@ -187,8 +198,11 @@ fn client_reports_rolled_back_cluster() {
     let rejected = cluster.run("alice", &["ls", "/alice"]).unwrap();
     assert_eq!(rejected.status.code(), Some(10));
     let findings = wait_for("the finding", || {
-        let findings =
-            summarise_findings(&json(&cluster, "operator", &["alerts", "--admin-key", &admin(&cluster)]));
+        let findings = summarise_findings(&json(
+            &cluster,
+            "operator",
+            &["alerts", "--admin-key", &admin(&cluster)],
+        ));
         Ok(Some(findings).filter(|findings| !findings.is_empty()))
     });
     assert_eq!(findings.unwrap(), ["rolled_back user alice active"]);

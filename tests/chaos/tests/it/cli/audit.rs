@@ -170,7 +170,11 @@ fn every_op_kind_is_audited() {
     let shared = json(&cluster, "bob", &["--all", "--admin", &admin, "--action", "share"]);
     let access_list_sizes: Vec<usize> =
         shared.iter().map(|row| row["people"].as_array().unwrap().len()).collect();
-    assert_eq!(access_list_sizes, [2, 1, 2, 2], "bob came, went and joined a group, and everybody came");
+    assert_eq!(
+        access_list_sizes,
+        [2, 1, 2, 2],
+        "bob came, went and joined a group, and everybody came"
+    );
 }
 
 /// Invalid queries and unreachable members are errors, not empty results. A file name cannot spoof the address column.
@@ -243,7 +247,8 @@ fn verify_detects_tampered_events() {
         ("a changed line", intact_log.replace("\"create\"", "\"list\"")),
         (
             "a line less",
-            intact_log.lines()
+            intact_log
+                .lines()
                 .filter(|line| !line.contains("\"create\""))
                 .fold(String::new(), |text, line| text + line + "\n"),
         ),

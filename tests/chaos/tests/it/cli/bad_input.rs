@@ -85,10 +85,12 @@ fn account_errors_return_stable_exit_codes() {
     fs::write(&wrong_password, "not the password").unwrap();
     let wrong_password = wrong_password.to_str().unwrap();
 
-    let output = cluster.run("other", &["login", "alice", "--password-file", wrong_password]).unwrap();
+    let output =
+        cluster.run("other", &["login", "alice", "--password-file", wrong_password]).unwrap();
     assert_eq!(output.status.code(), Some(7), "{}", error_of(&output));
     let existing_user_error = error_of(&output);
-    let output = cluster.run("other", &["login", "nobody", "--password-file", wrong_password]).unwrap();
+    let output =
+        cluster.run("other", &["login", "nobody", "--password-file", wrong_password]).unwrap();
     assert_eq!(output.status.code(), Some(7), "{}", error_of(&output));
     // The error does not reveal whether the user exists.
     assert_eq!(error_of(&output).replace("nobody", "alice"), existing_user_error);

@@ -34,7 +34,8 @@ fn basic_commands_work_end_to_end() {
     assert_eq!(fs::read(downloaded.join("docs/größe.bin")).unwrap(), vec![7u8; 3_000_000]);
     assert_eq!(fs::read_link(downloaded.join("link")).unwrap().to_str(), Some("docs/small.txt"));
     for name in ["docs/small.txt", "docs/empty", "zero", "docs"] {
-        let (old, new) = (tree.join(name).metadata().unwrap(), downloaded.join(name).metadata().unwrap());
+        let (old, new) =
+            (tree.join(name).metadata().unwrap(), downloaded.join(name).metadata().unwrap());
         assert_eq!(old.permissions().mode(), new.permissions().mode(), "{name}");
         assert_eq!(old.modified().unwrap(), new.modified().unwrap(), "{name}");
     }
@@ -114,7 +115,8 @@ fn tree_find_du_and_df_report_contents() {
     assert_eq!(rejected.status.code(), Some(11), "{rejected:?}");
 
     assert_eq!(lines(&["du", "-s", "/alice/tree"]), ["5086  /alice/tree"]);
-    let expected_sizes = ["5070  /alice/tree/photos/2026", "5070  /alice/tree/photos", "5086  /alice/tree"];
+    let expected_sizes =
+        ["5070  /alice/tree/photos/2026", "5070  /alice/tree/photos", "5086  /alice/tree"];
     assert_eq!(lines(&["du", "/alice/tree"]), expected_sizes);
     assert_eq!(lines(&["du", "/alice/tree/notes.txt"]), ["7  /alice/tree/notes.txt"]);
     let space: serde_json::Value = serde_json::from_str(&coffer(&["df", "--json"])).unwrap();
@@ -166,7 +168,11 @@ fn recovery_code_resets_password() {
         "S30"
     );
     assert_eq!(cluster.run("alice", &["login", "alice"]).unwrap().status.code(), Some(7));
-    assert_eq!(recover("alice", &first_code, &third_password).status.code(), Some(7), "the previous code");
+    assert_eq!(
+        recover("alice", &first_code, &third_password).status.code(),
+        Some(7),
+        "the previous code"
+    );
     cluster.coffer("elsewhere", &["login", "alice", "--password-file", &new]).unwrap();
     assert!(recover("alice", &second_code, &third_password).status.success());
     cluster.coffer("elsewhere", &["login", "alice", "--password-file", &third_password]).unwrap();
@@ -207,8 +213,15 @@ fn new_keys_end_only_other_sessions() {
     assert!(read("elsewhere").status.success());
 
     let before = cluster.coffer("bob", &["fingerprint", "alice"]).unwrap();
-    let args =
-        ["passwd", "--new-keys", "--json", "--password-file", &new, "--new-password-file", &third_password];
+    let args = [
+        "passwd",
+        "--new-keys",
+        "--json",
+        "--password-file",
+        &new,
+        "--new-password-file",
+        &third_password,
+    ];
     let output: serde_json::Value =
         serde_json::from_str(&cluster.coffer("alice", &args).unwrap()).unwrap();
     assert!(output["recovery_code"].is_string(), "{output}");
@@ -241,7 +254,8 @@ fn old_password_fails_after_change() {
     cluster.coffer("alice", &["passwd", "--new-password-file", new]).unwrap();
     // The current session continues, and new logins need the new password.
     assert_eq!(cluster.coffer("alice", &["cat", "/alice/note"]).unwrap(), "kept");
-    let old = cluster.run("elsewhere", &["login", "alice", "--password-file", wrong_password]).unwrap();
+    let old =
+        cluster.run("elsewhere", &["login", "alice", "--password-file", wrong_password]).unwrap();
     assert_eq!(old.status.code(), Some(7));
     assert_eq!(cluster.run("alice", &["login", "alice"]).unwrap().status.code(), Some(7));
     cluster.coffer("elsewhere", &["login", "alice", "--password-file", new]).unwrap();

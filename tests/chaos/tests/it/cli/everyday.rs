@@ -178,7 +178,10 @@ fn control_characters_in_names_round_trip() {
     coffer(&["put", "-r", &at("odd"), "/alice/odd"]);
     let listed = coffer(&["ls", "/alice/odd"]);
     assert_eq!(listed.lines().count(), names.len(), "{listed:?}");
-    assert!(listed.chars().all(|character| character == '\n' || !character.is_control()), "{listed:?}");
+    assert!(
+        listed.chars().all(|character| character == '\n' || !character.is_control()),
+        "{listed:?}"
+    );
     let listed: Value = serde_json::from_str(&coffer(&["--json", "ls", "/alice/odd"])).unwrap();
     let listed: BTreeSet<&str> =
         listed.as_array().unwrap().iter().filter_map(|entry| entry["name"].as_str()).collect();
@@ -190,7 +193,8 @@ fn control_characters_in_names_round_trip() {
         assert_eq!(fs::read(work.join("back").join(name).join(name)).unwrap(), name.as_bytes());
     }
     coffer(&["sync", "--yes", "--delete", &at("back"), "/alice/odd"]);
-    let second_sync = cluster.run("alice", &["--json", "sync", "--delete", "/alice/odd", &at("odd")]);
+    let second_sync =
+        cluster.run("alice", &["--json", "sync", "--delete", "/alice/odd", &at("odd")]);
     let summary: Value = serde_json::from_slice(&second_sync.unwrap().stdout).unwrap();
     assert_eq!((&summary["unchanged"], &summary["failed"]), (&10.into(), &0.into()), "{summary}");
 }

@@ -51,9 +51,12 @@ fn all_clients_detect_member_hiding_files() {
     let message = String::from_utf8(rejected.stderr).unwrap();
     assert_eq!(rejected.status.code(), Some(10), "{message}");
     let file = message.split("Evidence: ").nth(1).and_then(|rest| rest.lines().next());
-    let proof_output = cluster.coffer("anybody", &["--json", "proof", "show", file.expect(&message)]);
+    let proof_output =
+        cluster.coffer("anybody", &["--json", "proof", "show", file.expect(&message)]);
     let evidence_report: serde_json::Value = serde_json::from_str(&proof_output.unwrap()).unwrap();
-    let [suspect] = &evidence_report["suspects"].as_array().unwrap()[..] else { panic!("{evidence_report}") };
+    let [suspect] = &evidence_report["suspects"].as_array().unwrap()[..] else {
+        panic!("{evidence_report}")
+    };
     let cluster_json = fs::read(cluster.cluster_dir().join("cluster.json")).unwrap();
     let cluster_json: serde_json::Value = serde_json::from_slice(&cluster_json).unwrap();
     let member =

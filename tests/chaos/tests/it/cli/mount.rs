@@ -47,7 +47,8 @@ fn two_mounts_stay_consistent() {
     let work = cluster.work_dir().unwrap();
     let (a, _b) = ["a", "b"].map(|name| Mount::start(&cluster, "alice", name, &[]).unwrap()).into();
     let run = |script: &str| shell(&work, script).unwrap();
-    let versions = |path: &str| cluster.coffer("alice", &["versions", path]).unwrap().lines().count();
+    let versions =
+        |path: &str| cluster.coffer("alice", &["versions", path]).unwrap().lines().count();
 
     run("echo 0 >a/log; for i in 1 3 5; do echo $i >>b/log; echo $((i + 1)) >>a/log; done");
     assert_eq!(run("cat b/log"), "0 1 2 3 4 5 6");
@@ -60,7 +61,11 @@ fn two_mounts_stay_consistent() {
     run("echo one >a/once; echo two >a/twice; echo two >a/twice");
     assert_eq!(versions("/alice/twice"), versions("/alice/once") + 1, "no empty version is stored");
 
-    assert_script_fails(&work, "set -C; exec 3>a/lock; echo >b/lock", "cannot overwrite existing file");
+    assert_script_fails(
+        &work,
+        "set -C; exec 3>a/lock; echo >b/lock",
+        "cannot overwrite existing file",
+    );
     run("rm a/lock");
 
     fs::create_dir_all(work.join("tree/sub")).unwrap();
@@ -99,7 +104,11 @@ fn two_mounts_stay_consistent() {
         run(&format!("cd a/.coffer-at/{first_revision}; ls; cat log; ! cmp -s log ../../log")),
         "log 0"
     );
-    assert_script_fails(&work, &format!("rm a/.coffer-at/{first_revision}/log"), "Read-only file system");
+    assert_script_fails(
+        &work,
+        &format!("rm a/.coffer-at/{first_revision}/log"),
+        "Read-only file system",
+    );
     assert_script_fails(&work, "ls a/.coffer-at/someday", "No such file");
     let _past = Mount::start(&cluster, "alice", "past", &["--at", &first_revision]).unwrap();
     assert_eq!(run("cat past/*"), "0");
@@ -165,7 +174,11 @@ fn shares_and_groups_follow_access_and_logins() {
     alice(&format!("quota set --user bob 1M --admin {}", admin.display()));
     wait_for("the quota", || Ok((run("df -k --output=size b") == "1K-blocks 1024").then_some(())))
         .unwrap();
-    assert_script_fails(&work, "head -c 2000000 /dev/urandom >large; cp large b/bob", "Disk quota exceeded");
+    assert_script_fails(
+        &work,
+        "head -c 2000000 /dev/urandom >large; cp large b/bob",
+        "Disk quota exceeded",
+    );
 }
 
 /// Proves S72 of docs/semantics.md.
@@ -252,7 +265,8 @@ fn sighup_commits_open_files_unless_ignored() {
 #[test]
 fn ransomware_in_mount_is_reported_and_undone() {
     let Some(cluster) = cluster_with(&["alice"]) else { return };
-    let create_files_script = "mkdir docs; for i in $(seq 24); do seq $i 500 >docs/$i; done; cat docs/* | cksum";
+    let create_files_script =
+        "mkdir docs; for i in $(seq 24); do seq $i 500 >docs/$i; done; cat docs/* | cksum";
     let work = cluster.work_dir().unwrap();
     let original_checksum = shell(&work, create_files_script).unwrap();
     cluster

@@ -337,19 +337,24 @@ fn ca_rotates_without_downtime() {
             number += 1;
             work(&release, number);
             for name in &names {
-                if tls(&release.volume(name).join("enrolled/tls")) && !reload_counts.contains_key(*name) {
+                if tls(&release.volume(name).join("enrolled/tls"))
+                    && !reload_counts.contains_key(*name)
+                {
                     reload_counts.insert((*name).clone(), reloads(name));
                 }
             }
             // A server uses the new TLS files once it has logged a reload after they appeared.
-            let in_use = reload_counts.iter().filter(|(name, before)| reloads(name) > **before).count();
+            let in_use =
+                reload_counts.iter().filter(|(name, before)| reloads(name) > **before).count();
             Ok((in_use == names.len()).then_some(()))
         })
         .unwrap();
     };
     let trusts = |expected_pem: &str| {
         let expected_pem = expected_pem.to_owned();
-        move |tls: &Path| fs::read_to_string(tls.join("ca.pem")).is_ok_and(|found| found == expected_pem)
+        move |tls: &Path| {
+            fs::read_to_string(tls.join("ca.pem")).is_ok_and(|found| found == expected_pem)
+        }
     };
     // Trust both CAs before the new one issues certificates.
     let both_cas = format!("{old_ca}{new}");

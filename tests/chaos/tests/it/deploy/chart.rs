@@ -200,8 +200,9 @@ impl Release {
     /// reinstall.
     fn check_ineffective_values(&mut self, alice: &TestUser) {
         let admin = alice.work.join("admin");
-        let order =
-            |policy| alice.coffer(&["order", "registration", policy, "--admin", admin.to_str().unwrap()]);
+        let order = |policy| {
+            alice.coffer(&["order", "registration", policy, "--admin", admin.to_str().unwrap()])
+        };
         let confirmed = "upgrade.confirmed={authority.openRegistration=false,storage.weight=7}";
         order("open");
         let rejected = self.rejected_upgrade(&[confirmed]);
@@ -287,7 +288,8 @@ fn the_rendered_chart_runs() {
     }
     alice.put("/alice/replaced", &content);
 
-    let scale_out_values: Vec<&str> = second_upgrade.into_iter().chain(["storage.replicas=4"]).collect();
+    let scale_out_values: Vec<&str> =
+        second_upgrade.into_iter().chain(["storage.replicas=4"]).collect();
     release.apply(&scale_out_values, "pre-upgrade");
     release.settle("a fourth storage node to be added");
     wait_for("it to be in the layout", || {

@@ -107,8 +107,9 @@ impl Machines {
     /// Sends SIGKILL to a machine, a role or one process; `None` selects all.
     pub(crate) fn kill(&mut self, selector: Option<&str>) {
         self.running.retain_mut(|(name, child)| {
-            let is_selected = selector
-                .is_none_or(|selector| name == selector || name.split('-').any(|part| part == selector));
+            let is_selected = selector.is_none_or(|selector| {
+                name == selector || name.split('-').any(|part| part == selector)
+            });
             if is_selected {
                 child.kill().unwrap();
                 child.wait().unwrap();

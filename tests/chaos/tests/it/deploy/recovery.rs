@@ -73,7 +73,10 @@ impl Machines {
 
     fn fails(&self, line: &str, code: i32, reason: &str) {
         let (exit_code, output) = self.try_line("alice", line);
-        assert!(exit_code == Some(code) && output.contains(reason), "{line}: {exit_code:?} {output}");
+        assert!(
+            exit_code == Some(code) && output.contains(reason),
+            "{line}: {exit_code:?} {output}"
+        );
     }
 
     fn put(&self, user: &str, path: &str, seed: u64, length: usize) -> (String, Vec<u8>) {

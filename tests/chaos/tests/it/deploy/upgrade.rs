@@ -116,7 +116,11 @@ fn check_all(cluster: &Cluster, old: Build, files: &[(String, String)]) {
     for (label, build) in [("old", old), ("new", Build::This)] {
         let download_dir = cluster.work_dir().unwrap().join(format!("back-{label}"));
         cluster
-            .coffer_with_build(build, "alice", &["get", "-r", "/alice", download_dir.to_str().unwrap()])
+            .coffer_with_build(
+                build,
+                "alice",
+                &["get", "-r", "/alice", download_dir.to_str().unwrap()],
+            )
             .unwrap();
         assert_eq!(fs::read_dir(&download_dir).unwrap().count(), files.len());
         for (path, content) in files {

@@ -277,7 +277,10 @@ fn a_churn_of_everything_leaves_no_growth() {
     for (member, before) in before {
         let grown = after[member].saturating_sub(before);
         eprintln!("{member}: {before} bytes, then {grown} more; its log should take {log_bytes}");
-        assert!(grown <= log_bytes + log_bytes / 4 + DISK_TOLERANCE_BYTES, "{member} grew by {grown}");
+        assert!(
+            grown <= log_bytes + log_bytes / 4 + DISK_TOLERANCE_BYTES,
+            "{member} grew by {grown}"
+        );
         assert!(grown + DISK_TOLERANCE_BYTES >= log_bytes / 4 * 3, "{member} grew only by {grown}");
     }
     for node in NODES {
@@ -293,7 +296,8 @@ fn a_churn_of_everything_leaves_no_growth() {
     for (name, end) in end {
         let warm = warm[&name];
         eprintln!("{name}: {warm:?}, at the end {end:?}");
-        let bound = warm.memory + warm.memory * MEMORY_TOLERANCE_PERCENT / 100 + MEMORY_TOLERANCE_BYTES;
+        let bound =
+            warm.memory + warm.memory * MEMORY_TOLERANCE_PERCENT / 100 + MEMORY_TOLERANCE_BYTES;
         assert!(end.memory <= bound, "{name} grew from {} to {}", warm.memory, end.memory);
         assert!(end.others <= warm.others + DESCRIPTOR_TOLERANCE, "{name}: {warm:?} {end:?}");
         assert!(end.files <= FILES_MAX, "{name}: {end:?}");

@@ -156,8 +156,9 @@ fn interrupted_put_resumes() {
 fn interrupt_and_resume_put(cluster: &Cluster, mib: u32) -> bool {
     let work = cluster.work_dir().unwrap();
     let (file, downloaded) = (work.join("file"), work.join("back"));
-    let content: Vec<u8> =
-        (0..mib << 20).map(|offset| (offset >> 10) as u8 ^ (offset >> 16) as u8 ^ (offset >> 24) as u8).collect();
+    let content: Vec<u8> = (0..mib << 20)
+        .map(|offset| (offset >> 10) as u8 ^ (offset >> 16) as u8 ^ (offset >> 24) as u8)
+        .collect();
     fs::write(&file, &content).unwrap();
     let (file, remote) = (file.to_str().unwrap(), format!("/alice/of-{mib}"));
     // Chunks per node, in descending order.
@@ -173,7 +174,8 @@ fn interrupt_and_resume_put(cluster: &Cluster, mib: u32) -> bool {
     let before = chunks_stored();
     let mut child = cluster.spawn("alice", &["put", file, &remote]).unwrap();
     wait_for("some of the file to be on two nodes, or the put to be done", || {
-        let is_on_two_nodes = chunks_stored().get(1) >= before.first().map(|most| most + 4).as_ref();
+        let is_on_two_nodes =
+            chunks_stored().get(1) >= before.first().map(|most| most + 4).as_ref();
         Ok((is_on_two_nodes || child.try_wait()?.is_some()).then_some(()))
     })
     .unwrap();

@@ -78,7 +78,10 @@ fn concurrent_writes_and_renames_are_atomic() {
                     for writer in 0..WRITERS {
                         let is_present =
                             ["a", "b"].map(|end| names.contains(&format!("token-{writer}-{end}")));
-                        assert!(is_present[0] != is_present[1], "token {writer} is at {is_present:?}");
+                        assert!(
+                            is_present[0] != is_present[1],
+                            "token {writer} is at {is_present:?}"
+                        );
                     }
                     listings += 1;
                 }

@@ -63,7 +63,8 @@ fn large_file_has_bounded_memory_and_update_cost() {
     file.write_all_at(&vec![0x5A; MIB as usize], FILE_BYTES).unwrap();
     let downloaded = work.join("back");
     cluster.coffer("alice", &["get", "/alice/file", downloaded.to_str().unwrap()]).unwrap();
-    let comparison = std::process::Command::new("cmp").arg(&path).arg(&downloaded).status().unwrap();
+    let comparison =
+        std::process::Command::new("cmp").arg(&path).arg(&downloaded).status().unwrap();
     assert!(comparison.success(), "the file that came back differs");
     for name in cluster.processes().unwrap() {
         let peak = cluster.peak_memory(&name).unwrap();

@@ -58,7 +58,8 @@ fn run_scenario(testbed: &mut Testbed, seed: u64, steps: &[Vec<Injection>]) -> R
         let is_small = |name: &str| {
             members && name.starts_with("metadata") || nodes && name.starts_with("storage")
         };
-        small_volumes.extend(testbed.processes.iter().map(|it| it.name.clone()).filter(|it| is_small(it)));
+        small_volumes
+            .extend(testbed.processes.iter().map(|it| it.name.clone()).filter(|it| is_small(it)));
     }
     testbed.set_up(&small_volumes)?;
     let startup_time = began.elapsed();

@@ -77,7 +77,8 @@ fn every_descriptor_change_is_described() {
     check(&|next| next.nodes.truncate(1), &["remove storage node 0202"]);
     check(
         &|next| {
-            next.nodes.push(StorageNode { id: NodeId::from_bytes([3; 16]), ..current.nodes[0].clone() })
+            next.nodes
+                .push(StorageNode { id: NodeId::from_bytes([3; 16]), ..current.nodes[0].clone() })
         },
         &["add storage node 03030303030303030303030303030303 (zone none, weight 1"],
     );

@@ -160,7 +160,8 @@ fn dependent_checks_are_skipped_after_failure() {
     );
     let output = text(&checks(&facts), false);
     assert!(
-        output.contains("problem  connection: cannot connect to one:1: refused\n         fix: start")
+        output
+            .contains("problem  connection: cannot connect to one:1: refused\n         fix: start")
     );
     assert!(output.ends_with("\n1 problem"), "{output}");
     assert_eq!(json(&checks(&facts))["well"], false);

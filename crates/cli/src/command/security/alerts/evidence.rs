@@ -135,6 +135,10 @@ fn description(finding: &pb::Finding) -> String {
         }
         _ => None,
     };
-    fields.extend(restore_point.map(|restore_point| ("undo", format!("coffer restore --at {restore_point} DIRECTORY"))));
+    fields.extend(
+        restore_point.map(|restore_point| {
+            ("undo", format!("coffer restore --at {restore_point} DIRECTORY"))
+        }),
+    );
     fields.iter().map(|(name, value)| format!("{name:<9} {value}")).collect::<Vec<_>>().join("\n")
 }

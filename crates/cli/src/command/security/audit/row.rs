@@ -54,7 +54,8 @@ impl Row {
             Some("login_unfinished") => "wrong password or abandoned login",
             _ => "no reason given",
         };
-        let reason = || event.text("reason").or(event.text("code")).unwrap_or(default_reason).to_owned();
+        let reason =
+            || event.text("reason").or(event.text("code")).unwrap_or(default_reason).to_owned();
         Self {
             time_ms: event.time_ms(),
             who: event.user().or_else(|| event.text("principal").map(principal_label)),

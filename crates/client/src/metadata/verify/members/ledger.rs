@@ -184,7 +184,8 @@ impl Ledger {
         self.guards -= 1;
         self.unanimous_guards -= usize::from(needs_all);
         if self.guards == 0 {
-            let unchecked = self.guarded.drain(..).filter(|item| item.claim.subject != Subject::Head);
+            let unchecked =
+                self.guarded.drain(..).filter(|item| item.claim.subject != Subject::Head);
             self.answers.extend(unchecked.map(|item| Item { is_guarded: false, ..item }));
             self.answers.drain(..self.answers.len().saturating_sub(ANSWERS_MAX));
             (self.guard_status, self.guarded_since_round) = (GuardStatus::default(), 0);

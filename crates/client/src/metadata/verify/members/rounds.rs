@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use coffer_model::answer::{Method, SignedStatement};
 use coffer_model::check::{
-    Check, Claim, Contradiction, CrossCheckResult, READS_PER_CHECK, Subject, Verdict, WRITES_PER_CHECK,
-    judge,
+    Check, Claim, Contradiction, CrossCheckResult, READS_PER_CHECK, Subject, Verdict,
+    WRITES_PER_CHECK, judge,
 };
 use coffer_model::checkpoint::{Checkpoint, witness_request};
 use coffer_model::encoding::{decode, encode};
@@ -219,7 +219,8 @@ impl Members {
         let items: Vec<Item> =
             claim.into_iter().map(|claim| Item::new(claim).sent_at(sent)).collect();
         let replies = self.ask_members(session, &items, GRACE, false).await;
-        let opinions: Vec<CrossCheckResult> = opinions(&items, 0, &replies).map(|(_, it)| it).collect();
+        let opinions: Vec<CrossCheckResult> =
+            opinions(&items, 0, &replies).map(|(_, it)| it).collect();
         if opinions.iter().any(|opinion| matches!(opinion, CrossCheckResult::Contradicts(_))) {
             return Err(ClientError::tampered("a false answer by a former metadata member"));
         }
@@ -323,8 +324,9 @@ impl Members {
         while let Ok(Some((member, reply))) = timeout_at(deadline, calls.next()).await {
             waiting.remove(&member);
             replies.extend(reply.filter(|reply| reply.verdicts.len() == items.len()));
-            let confirms =
-                |index| opinions(items, index, &replies).any(|it| it.1 == CrossCheckResult::Confirms);
+            let confirms = |index| {
+                opinions(items, index, &replies).any(|it| it.1 == CrossCheckResult::Confirms)
+            };
             if (0..items.len()).all(confirms) {
                 let only_unresponsive_left =
                     grace < CHECK_TIMEOUT && waiting.is_subset(&self.ledger().unresponsive);
@@ -356,10 +358,12 @@ impl Members {
 
     /// Records the members' verdicts on a batch in the ledger and in `round`.
     fn record_verdicts(&self, items: &[Item], replies: &[CheckReply], round: &mut RoundResult) {
-        let (mut confirmed, other_member_count) = (Vec::new(), self.descriptors.get().members.len() - 1);
+        let (mut confirmed, other_member_count) =
+            (Vec::new(), self.descriptors.get().members.len() - 1);
         for (index, item) in items.iter().enumerate() {
-            let confirming =
-                opinions(items, index, replies).filter(|it| it.1 == CrossCheckResult::Confirms).count();
+            let confirming = opinions(items, index, replies)
+                .filter(|it| it.1 == CrossCheckResult::Confirms)
+                .count();
             let contradictions: Vec<_> = opinions(items, index, replies)
                 .filter_map(|(member, opinion)| match opinion {
                     CrossCheckResult::Contradicts(how) => Some((member, how)),
@@ -370,7 +374,8 @@ impl Members {
             let error = (!contradictions.is_empty()).then(|| {
                 let known =
                     round.refuted.clone().or(round.contradicted.clone().filter(|_| confirming > 0));
-                known.unwrap_or_else(|| self.contradiction((items, index), replies, &contradictions))
+                known
+                    .unwrap_or_else(|| self.contradiction((items, index), replies, &contradictions))
             });
             let mut ledger = self.ledger();
             if let Some(error) = &error {
@@ -378,7 +383,8 @@ impl Members {
                 ledger.alarm.get_or_insert_with(|| error.clone());
             }
             if confirming > 0 {
-                ledger.guard_status.is_partial |= item.is_guarded && confirming < other_member_count;
+                ledger.guard_status.is_partial |=
+                    item.is_guarded && confirming < other_member_count;
                 confirmed.push(item);
             } else if let Some(error) = error {
                 if matches!(item.claim.subject, Subject::Read { .. }) {
@@ -423,7 +429,8 @@ impl Members {
         let dir = self.user_dir.as_ref().filter(|_| proof.verify().is_ok());
         let evidence = dir.and_then(|dir| evidence::save(dir, &claim.signed.request, &proof));
         let how = contradictions.iter().map(|(_, how)| *how).min().unwrap_or(Contradiction::Answer);
-        let names: Vec<String> = contradictions.iter().map(|(member, _)| member.to_string()).collect();
+        let names: Vec<String> =
+            contradictions.iter().map(|(member, _)| member.to_string()).collect();
         let what = format!(
             "member {} answered at revision {}, but according to {}, {}",
             claim.signed.member,

@@ -56,7 +56,10 @@ impl Session {
         let epoch = generation.saturating_add(u32::from(draft.rotates));
         let key = new_key.as_ref().map_or(current_key, ChildSecret::object_key);
         let context = PreviousContext { cluster, inode: vault, generation: epoch };
-        let previous = new_key.as_ref().map(|new_key| new_key.wrap_previous(&context, current_key)).transpose()?;
+        let previous = new_key
+            .as_ref()
+            .map(|new_key| new_key.wrap_previous(&context, current_key))
+            .transpose()?;
         // A server that turns the clock back must not cause the key to be encrypted to an expired member.
         let now = self.connection().expiry_time();
         let (mut keys, now) =

@@ -199,7 +199,8 @@ async fn undoing_rollback_keeps_later_writes(users: &Users<'_>) {
             .unwrap();
     assert_eq!(gains(&plan.access), ["/alice/p/out: bob"]);
     assert!(plan.removed.contains(&"/alice/p/extra".to_owned()), "{plan:?}");
-    let rollback = call!(users, restore, RestoreRequest { path: path, at_revision: revision }).unwrap();
+    let rollback =
+        call!(users, restore, RestoreRequest { path: path, at_revision: revision }).unwrap();
     assert!(users.bob_reads("/alice/p/out").await);
 
     put(users.channel, users.bob, "/alice/p/later", "by bob").await.unwrap();

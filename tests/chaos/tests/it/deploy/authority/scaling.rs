@@ -75,12 +75,21 @@ fn only_node_at_configured_address_is_admitted() {
 
     release.start("storage-4");
     let (address, admin) = (release.address("storage-4"), release.dir().join("secrets"));
-    let waiting = release.wait_for_pending_nodes(2).into_iter().find(|node| node["address"] == address);
+    let waiting =
+        release.wait_for_pending_nodes(2).into_iter().find(|node| node["address"] == address);
     let waiting = waiting.unwrap();
     assert_eq!(release.coffer(&["node", "list"]).matches("waiting").count(), 2);
     let add = ["node", "add", "--admin-key", admin.to_str().unwrap()];
-    assert!(release.stderr_of_failed_command(&[&add[..], &["localhost"]].concat()).contains("several waiting"));
-    assert!(release.stderr_of_failed_command(&[&add[..], &["nobody"]].concat()).contains("no storage node named"));
+    assert!(
+        release
+            .stderr_of_failed_command(&[&add[..], &["localhost"]].concat())
+            .contains("several waiting")
+    );
+    assert!(
+        release
+            .stderr_of_failed_command(&[&add[..], &["nobody"]].concat())
+            .contains("no storage node named")
+    );
     release.coffer(&[&add[..], &[&address, "--wait"]].concat());
     // A script that adds the node by its ID still succeeds.
     let [id, key] = ["id", "public_key"].map(|field| waiting[field].as_str().unwrap());

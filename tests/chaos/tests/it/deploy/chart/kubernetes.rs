@@ -361,7 +361,8 @@ impl Kubernetes {
             self.pods.push(pod);
             return Ok(false);
         }
-        let available = active_pods.iter().filter(|index| self.pods[**index].is_available(min_ready)).count();
+        let available =
+            active_pods.iter().filter(|index| self.pods[**index].is_available(min_ready)).count();
         if let Some(index) = old.first() {
             if available + unavailable > replicas {
                 self.pods[*index].stop(&self.node);
@@ -377,7 +378,11 @@ impl Kubernetes {
     pub(crate) fn start_times(&mut self) -> Vec<(String, Duration, Duration)> {
         let mut times = self.start_times.clone();
         for pod in &self.pods {
-            times.extend(pod.start_times().map(|(ready_after, probed_after)| (pod.name.clone(), ready_after, probed_after)));
+            times.extend(
+                pod.start_times().map(|(ready_after, probed_after)| {
+                    (pod.name.clone(), ready_after, probed_after)
+                }),
+            );
         }
         times
     }

@@ -93,13 +93,20 @@ impl Node {
             .stdin(Stdio::null())
             .spawn()
             .context("cannot make a network namespace")?;
-        let (own_namespace, holder_namespace) = ("/proc/thread-self/ns/net", format!("/proc/{}/ns/net", holder.id()));
+        let (own_namespace, holder_namespace) =
+            ("/proc/thread-self/ns/net", format!("/proc/{}/ns/net", holder.id()));
         let host_namespace = fs::read_link(own_namespace)?;
         wait_for("a network namespace", || {
             Ok(fs::read_link(&holder_namespace).is_ok_and(|it| it != host_namespace).then_some(()))
         })?;
-        move_into_link_name_space(File::open(&holder_namespace)?.as_fd(), Some(LinkNameSpaceType::Network))?;
-        ensure!(fs::read_link(own_namespace)? != host_namespace, "this thread is still in the machine's network");
+        move_into_link_name_space(
+            File::open(&holder_namespace)?.as_fd(),
+            Some(LinkNameSpaceType::Network),
+        )?;
+        ensure!(
+            fs::read_link(own_namespace)? != host_namespace,
+            "this thread is still in the machine's network"
+        );
         ip("link set lo up")?;
         ip("link add bridge type bridge")?;
         ip(&format!("address add {HOST}/16 dev bridge"))?;

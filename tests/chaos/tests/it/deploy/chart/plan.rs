@@ -123,7 +123,9 @@ impl Plan {
             env: env.into_iter().collect(),
             mounts: Vec::new(),
             user: u32::try_from(user)?,
-            group: u32::try_from(container_security.run_as_group.or(pod.run_as_group).unwrap_or(user))?,
+            group: u32::try_from(
+                container_security.run_as_group.or(pod.run_as_group).unwrap_or(user),
+            )?,
             fs_group_id: pod.fs_group.map(u32::try_from).transpose()?,
             no_new_privileges: container_security.allow_privilege_escalation == Some(false),
             no_capabilities: dropped.is_some_and(|it| it.iter().any(|it| it == "ALL")),

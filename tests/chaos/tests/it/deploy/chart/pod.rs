@@ -573,7 +573,12 @@ fn create_cgroups(plan: &Plan, number: u32) -> Result<Vec<PathBuf>> {
 }
 
 /// The shell script that mounts the root and the volumes.
-fn mounts(plan: &Plan, context: &PodContext<'_>, pod_dir: &Path, groups: &[PathBuf]) -> Result<String> {
+fn mounts(
+    plan: &Plan,
+    context: &PodContext<'_>,
+    pod_dir: &Path,
+    groups: &[PathBuf],
+) -> Result<String> {
     let root = pod_dir.join("root");
     let mut lines = vec![format!("mount -t tmpfs -o mode=0755 pod {}", quoted(&root))];
     let mut bind = |from: &Path, at: &str, read_only: bool| {

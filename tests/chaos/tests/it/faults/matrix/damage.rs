@@ -82,7 +82,13 @@ impl Damage {
             Corruption::Truncate => file.set_len(at)?,
         }
         println!("  {corruption:?} {} bytes of {} at {at}", original.len(), path.display());
-        Ok(Some(Self { file, path, at, original, is_truncated: corruption == Corruption::Truncate }))
+        Ok(Some(Self {
+            file,
+            path,
+            at,
+            original,
+            is_truncated: corruption == Corruption::Truncate,
+        }))
     }
 
     /// Restores the original bytes, even if the file has been renamed.

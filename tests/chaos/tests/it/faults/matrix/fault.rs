@@ -122,7 +122,10 @@ impl Fault {
         ];
         for part in parts {
             for corruption in [Corruption::Flip, Corruption::Truncate, Corruption::Zero] {
-                all.extend([Self::DamageStopped(part, corruption), Self::DamageRunning(part, corruption)]);
+                all.extend([
+                    Self::DamageStopped(part, corruption),
+                    Self::DamageRunning(part, corruption),
+                ]);
             }
         }
         all

@@ -278,7 +278,8 @@ impl Client {
         }
         let (began, download_dir) = (self.now(), self.local.path().join(format!("{tree}-back")));
         let options = GetOptions::standard();
-        let got = self.session.get_tree(&remote, &download_dir, &options, Arc::new(NoProgress)).await;
+        let got =
+            self.session.get_tree(&remote, &download_dir, &options, Arc::new(NoProgress)).await;
         let failure = got.and_then(|report| match report.failures.into_iter().next() {
             Some((_, error)) => Err(error),
             None => Ok(()),
@@ -376,11 +377,12 @@ impl Client {
     async fn get(&self, entry: &str) -> Option<()> {
         let (began, local) = (self.now(), self.local.path().join("got"));
         let options = GetOptions { overwrite: true, ..GetOptions::standard() };
-        let observed = match self.session.get_file(&path(entry), &local, &options, &NoProgress).await {
-            Ok(_) => Ok(self.check_downloaded(&local)),
-            Err(ClientError::NotFound { .. }) => Ok(Act::Read(None)),
-            Err(error) => Err(error),
-        };
+        let observed =
+            match self.session.get_file(&path(entry), &local, &options, &NoProgress).await {
+                Ok(_) => Ok(self.check_downloaded(&local)),
+                Err(ClientError::NotFound { .. }) => Ok(Act::Read(None)),
+                Err(error) => Err(error),
+            };
         let (ended, observed) = self.record_result(began, observed)?;
         self.recorder.note(entry, began, Some(ended), observed);
         Some(())
