@@ -248,7 +248,7 @@ fn invite_requires_its_secret() {
     let mut cluster = invite_only_cluster();
     let expires = cluster.time().plus_ms(1000);
     for secret in [&[1; 15][..], &[1; 65]] {
-        cluster.apply_order(Decision::Invite { invite: payload_hash(secret), expires: expires });
+        cluster.apply_order(Decision::Invite { invite: payload_hash(secret), expires });
         assert_eq!(register(&mut cluster, "alice", secret), Err(Rejection::InviteRequired));
     }
     cluster.apply_order(invite(expires));
