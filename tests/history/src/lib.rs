@@ -204,11 +204,10 @@ mod tests {
         BTreeMap::from([(0, values.iter().copied().collect())])
     }
 
+    /// If an update of fastrand changes the sequence, recorded seeds replay other runs.
     #[test]
-    fn rng_matches_splitmix64() {
-        let mut rng = SeededRng::of(0);
-        assert_eq!(rng.next_number(), 0xe220_a839_7b1d_cdaf);
-        assert_eq!(rng.next_number(), 0x6e78_9e6a_a1b9_65f4);
+    fn rng_sequence_is_stable() {
+        assert_eq!(SeededRng::of(0).next_number(), 11_116_517_241_604_665_558);
     }
 
     #[test]
