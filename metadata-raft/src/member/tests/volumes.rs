@@ -208,6 +208,10 @@ async fn diverged_member_exits_without_changes() {
         group.start(number).await.unwrap();
     }
     alice.create(&group.channel(1), "in the second history", &[2]).await;
+    // Until a member has applied the write, its log is a prefix of both histories.
+    for number in 1..3 {
+        assert!(has_file(&alice, &group.channel(number), "in the second history").await);
+    }
     group.start(0).await.unwrap();
     let member = group.members[0].take().unwrap();
     let ended = tokio::time::timeout(TEST_TIMEOUT, member.until(&Shutdown::new())).await.unwrap();
