@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use rustix::process::geteuid;
 
-use crate::wait_for;
+use crate::{skip, wait_for};
 
 /// The name of the namespace that holds the bridge.
 const SWITCH: &str = "switch";
@@ -20,6 +20,17 @@ pub struct Networks {
 }
 
 impl Networks {
+    /// Whether this user can create network namespaces. If not, the check is recorded as skipped.
+    pub fn is_possible() -> Result<bool> {
+        let mut unshare = Command::new("unshare");
+        unshare.args((!geteuid().is_root()).then_some("--map-root-user")).args(["--net", "true"]);
+        let is_possible = unshare.output().is_ok_and(|output| output.status.success());
+        if !is_possible {
+            skip("network-namespaces", "they require root or user namespaces")?;
+        }
+        Ok(is_possible)
+    }
+
     /// Creates hosts on one network, with the addresses 10.88.0.1, 10.88.0.2 and so on.
     pub fn of(machines: &[&str]) -> Result<Self> {
         let mut networks = Self { holders: BTreeMap::new() };

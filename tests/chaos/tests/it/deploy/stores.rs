@@ -157,6 +157,9 @@ pub(super) fn check_files(store: &Store) {
 
 #[test]
 fn core_version_3_store_opens() {
+    if !Networks::is_possible().unwrap() {
+        return;
+    }
     let store = Store::open("dc4152db67e1", &["alice"]);
     // Version numbers keep the meaning they had in that release.
     store.assert_reads("alice", "--version 1 /alice/replaced", "spare");
@@ -207,6 +210,9 @@ fn core_version_10_store_opens() {
 }
 
 fn check_sharing(commit: &str) {
+    if !Networks::is_possible().unwrap() {
+        return;
+    }
     let store = Store::open(commit, &["alice", "bob", "carol", "dave"]);
     for (users, what, content) in [
         ("alice bob", "/alice/project/file", "rotated"),

@@ -324,6 +324,9 @@ fn start_cluster(mut dev: Command, listen: &str, dir: &Path) -> Peer {
 /// through the gateway when that is unreachable. Only the gateway can reach the storage nodes.
 #[test]
 fn peers_discover_each_other_on_lan() {
+    if !Networks::is_possible().unwrap() {
+        return;
+    }
     let mut networks = Networks::of(&["server", "alice", "bob"]).unwrap();
     // A host with several interfaces must announce on the right ones.
     networks.add_container("alice", "container").unwrap();
@@ -403,6 +406,9 @@ fn peers_discover_each_other_on_lan() {
 /// The link is too slow to carry the whole file within one call's timeout.
 #[test]
 fn transfers_complete_over_slow_link() {
+    if !Networks::is_possible().unwrap() {
+        return;
+    }
     let networks = Networks::of(&["server", "alice"]).unwrap();
     let work = tempfile::tempdir().unwrap();
     let _dev = cluster_on_server(&networks, &work.path().join("cluster"));
@@ -418,6 +424,9 @@ fn transfers_complete_over_slow_link() {
 
 #[test]
 fn gateway_announces_after_network_comes_up() {
+    if !Networks::is_possible().unwrap() {
+        return;
+    }
     let (networks, work) =
         (Networks::of(&["server", "bob"]).unwrap(), tempfile::tempdir().unwrap());
     networks.ip("server", "address flush dev eth0").unwrap();
