@@ -10,7 +10,7 @@ help: ## Show this list
 # Building a test target gives the dependencies the features that they have in `make test`.
 demo: ## Upload a tree while servers are killed, download it and compare: target/debug/coffer
 	@scripts/build/setup demo
-	@scripts/lib/say "building coffer (the first build takes about 20 minutes on two cores)"
+	@scripts/lib/say "building coffer (the first build takes about 30 minutes on two cores)"
 	@scripts/build/cargo test --workspace --locked --test program --no-run
 	@scripts/demo/run target/debug/coffer
 
@@ -24,7 +24,7 @@ test-extended: ## Run the remaining checks: faults, deployments, the browser, cl
 
 build: ## Build the optimised program: target/release/coffer
 	@scripts/build/setup build
-	@scripts/lib/say "building the optimised program (the first build takes about 30 minutes on two cores)"
+	@scripts/lib/say "building the optimised program (the first build takes up to 45 minutes on two cores)"
 	@cargo build --release --locked
 
 dist: ## Build it with link-time optimisation, as it is published: target/dist/coffer
