@@ -1,4 +1,4 @@
-# Start with `make demo` and `make test`. They share one build, and every target installs what it needs.
+# Start with `make demo` and `make test`. They share one build, and install what they need.
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
