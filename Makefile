@@ -24,7 +24,7 @@ test-extended: ## Run the remaining checks: faults, deployments, the browser, cl
 
 build: ## Build the optimised program: target/release/coffer
 	@scripts/build/setup build
-	@scripts/lib/say "building the optimised program (the first build takes up to 45 minutes on two cores)"
+	@scripts/lib/say "building the optimised program (the first build can take over 45 minutes on two cores)"
 	@cargo build --release --locked
 
 dist: ## Build it with link-time optimisation, as it is published: target/dist/coffer

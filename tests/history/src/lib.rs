@@ -207,7 +207,9 @@ mod tests {
     /// If an update of fastrand changes the sequence, recorded seeds replay other runs.
     #[test]
     fn rng_sequence_is_stable() {
-        assert_eq!(SeededRng::of(0).next_number(), 11_116_517_241_604_665_558);
+        let mut rng = SeededRng::of(0);
+        assert_eq!(rng.next_number(), 11_116_517_241_604_665_558);
+        assert_eq!(rng.next_number(), 91_298_403_691_422_709);
     }
 
     #[test]
