@@ -24,10 +24,15 @@ use coffer_service::grpc::moved::Moved;
 use coffer_service::grpc::status::{Reason, cause_of, known_reason, reason_of};
 use coffer_service::tls::LiveTls;
 use coffer_service::tls::process_id::ProcessId;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status, Streaming};
+
+use crate::nodes::{ChunkStore, Nodes};
+use crate::status::Timeline;
 
 /// Keeps a hung member from delaying the backup by more than one round.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(4);
@@ -67,7 +72,38 @@ pub struct Cluster {
 pub(crate) struct Metadata {
     pub(crate) point: BackupPoint,
     pub(crate) is_state: bool,
-    records: Streaming<pb::ReadMetadataResponse>,
+    pub(crate) records: BoxStream<'static, Result<Bytes, Status>>,
+}
+
+/// What a backup needs from a cluster.
+pub(crate) trait Source {
+    type Nodes: ChunkStore;
+
+    /// Fetches newer descriptors, to discover members that were added. Returns the cluster's timeline.
+    async fn refresh(&self) -> Result<Timeline, Status>;
+
+    /// Streams the Raft entries after a point, or a full snapshot.
+    async fn metadata(&self, after: Option<BackupPoint>) -> Result<Metadata, Status>;
+
+    /// Lists the first page of chunks at feed positions `(after, until]`. Fails if the member's log does not contain
+    /// `point`.
+    async fn chunks(
+        &self,
+        point: Option<BackupPoint>,
+        after: u64,
+        until: u64,
+    ) -> Result<pb::ListChunksResponse, Status>;
+
+    /// The storage nodes that a list names.
+    fn nodes(&self, list: &pb::ListChunksResponse) -> Result<Self::Nodes, Status>;
+
+    /// Whether the cluster's log contains a point.
+    async fn has_point(&self, point: BackupPoint) -> Result<bool, Status> {
+        match self.chunks(Some(point), 0, 0).await {
+            Err(status) if known_reason(&status) == Some(Reason::OtherLog) => Ok(false),
+            list => list.map(|_| true),
+        }
+    }
 }
 
 pub(crate) fn invalid_answer(error: impl std::fmt::Display) -> Status {
@@ -76,11 +112,6 @@ pub(crate) fn invalid_answer(error: impl std::fmt::Display) -> Status {
 
 fn is_rejection(status: &Status) -> bool {
     matches!(status.code(), Code::PermissionDenied | Code::FailedPrecondition)
-}
-
-/// Whether the member's log does not contain the requested point.
-pub(crate) fn is_other_log(status: &Status) -> bool {
-    known_reason(status) == Some(Reason::OtherLog)
 }
 
 async fn next_message(
@@ -92,7 +123,7 @@ async fn next_message(
 
 impl Metadata {
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        Ok(next_message(&mut self.records).await?.map(|message| message.record))
+        self.records.try_next().await
     }
 }
 
@@ -169,8 +200,24 @@ impl Cluster {
         })
     }
 
-    /// Fetches newer descriptors, to discover members that were added.
-    pub(crate) async fn refresh(&self) -> Result<(), Status> {
+    fn proof(&self) -> Option<pb::BackupProof> {
+        let clock_ms = now_ms();
+        let mac = self
+            .access
+            .secret
+            .mac(Purpose::Call, &encode(&(self.access.process.to_string(), clock_ms)));
+        Some(pb::BackupProof { clock_ms, mac: mac.to_vec().into() })
+    }
+}
+
+impl Source for Cluster {
+    type Nodes = Nodes;
+
+    fn nodes(&self, list: &pb::ListChunksResponse) -> Result<Nodes, Status> {
+        Nodes::of(self, list)
+    }
+
+    async fn refresh(&self) -> Result<Timeline, Status> {
         loop {
             let known = self.descriptor();
             let known_number = known.number;
@@ -185,23 +232,13 @@ impl Cluster {
             let successors = response.await?.1.into_inner().successors;
             let latest = known.follow(&self.access.cluster, successors).map_err(invalid_answer)?;
             if latest.number == known_number {
-                return Ok(());
+                return Ok(latest.nonce);
             }
             *self.descriptor.lock() = latest;
         }
     }
 
-    fn proof(&self) -> Option<pb::BackupProof> {
-        let clock_ms = now_ms();
-        let mac = self
-            .access
-            .secret
-            .mac(Purpose::Call, &encode(&(self.access.process.to_string(), clock_ms)));
-        Some(pb::BackupProof { clock_ms, mac: mac.to_vec().into() })
-    }
-
-    /// Streams the Raft entries after a point, or a full snapshot.
-    pub(crate) async fn metadata(&self, after: Option<BackupPoint>) -> Result<Metadata, Status> {
+    async fn metadata(&self, after: Option<BackupPoint>) -> Result<Metadata, Status> {
         let response =
             self.call_any_member(self.last.load(Ordering::Relaxed) + 1, |channel| async move {
                 let request =
@@ -209,16 +246,17 @@ impl Cluster {
                 let mut records = client(channel).read_metadata(request).await?.into_inner();
                 let first = next_message(&mut records).await?.unwrap_or_default();
                 let point = decode("backup point", &first.point).map_err(invalid_answer)?;
-                Ok(Metadata { point, is_state: first.is_state, records })
+                let records = stream::try_unfold(records, |mut records| async move {
+                    Ok(next_message(&mut records).await?.map(|message| (message.record, records)))
+                });
+                Ok(Metadata { point, is_state: first.is_state, records: records.boxed() })
             });
         let (index, metadata) = response.await?;
         self.last.store(index, Ordering::Relaxed);
         Ok(metadata)
     }
 
-    /// Lists the first page of chunks at feed positions `(after, until]`. Fails if the member's log does not contain
-    /// `point`.
-    pub(crate) async fn chunks(
+    async fn chunks(
         &self,
         point: Option<BackupPoint>,
         after: u64,

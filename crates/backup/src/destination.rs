@@ -1,57 +1,43 @@
 //! Backup destinations: a directory, or a prefix in an S3 bucket.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use std::{env, fs};
+use std::{fs, io};
 
 use coffer_service::files::create_private_dir;
-use object_store::aws::AmazonS3Builder;
 use object_store::local::LocalFileSystem;
-use object_store::prefix::PrefixStore;
-use object_store::{Certificate, ClientOptions, ObjectStore, ObjectStoreExt as _, RetryConfig};
+use object_store::path::Path as Name;
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _};
+use tokio::task::spawn_blocking;
 
-use crate::error::{BackupError, storage};
+use crate::bucket::{Bucket, Variables};
+use crate::catalog::{PACKS, SETS};
+use crate::error::{BackupError, directory_error, storage};
+use crate::status::STATUS;
 
-/// Timeout of one S3 request, which transfers at most 16 MiB.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
-/// Retries per S3 request. Low, because the backup job also retries a failed round.
-const RETRIES: usize = 3;
 /// A temporary file that has not changed for this long was left by a crash.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
-/// Variables that select a credential source. If none is set, `object_store` would probe the cloud metadata endpoint
-/// for minutes.
-const CREDENTIALS: [&str; 5] = [
-    "AWS_ACCESS_KEY_ID",
-    "AWS_WEB_IDENTITY_TOKEN_FILE",
-    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
-    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
-    "AWS_METADATA_ENDPOINT",
-];
 
 /// A handle to a backup directory or bucket prefix.
 #[derive(Clone, Debug)]
 pub struct Destination {
     pub(crate) store: Arc<dyn ObjectStore>,
     pub(crate) name: String,
-    dir: Option<PathBuf>,
+    place: Place,
+}
+
+#[derive(Clone, Debug)]
+enum Place {
+    Directory(PathBuf),
+    Bucket(Arc<Bucket>),
 }
 
 impl Destination {
-    /// Opens a directory or `s3://BUCKET/PREFIX`. With `create`, a missing directory is made.
-    pub fn open(location: &str, create: bool) -> Result<Self, BackupError> {
+    /// Opens a directory or `s3://BUCKET/PREFIX`. With `for_writing`, a missing directory is created in its existing parent.
+    pub fn open(location: &str, for_writing: bool) -> Result<Self, BackupError> {
         let Some((scheme, rest)) = location.trim().split_once("://") else {
-            let path = PathBuf::from(location);
-            let opened = if create { create_private_dir(&path) } else { Ok(()) };
-            let dir = opened.and_then(|()| fs::read_dir(&path)).and_then(|_| path.canonicalize());
-            let dir = dir.map_err(|source| BackupError::Directory { path, source })?;
-            let store = LocalFileSystem::new_with_prefix(&dir).map_err(storage("open"))?;
-            return Ok(Self {
-                store: Arc::new(store.with_fsync(true).with_automatic_cleanup(true)),
-                name: dir.display().to_string(),
-                dir: Some(dir),
-            });
+            return Self::in_directory(location, for_writing);
         };
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         let is_name = |it: char| it.is_ascii_alphanumeric() || "-._".contains(it);
@@ -59,119 +45,150 @@ impl Destination {
             let text = "expected a directory or s3://BUCKET/PREFIX; set AWS_ENDPOINT for the server's address";
             return Err(BackupError::Destination(text.to_owned()));
         }
-        let prefix = object_store::path::Path::parse(prefix)
-            .map_err(|error| BackupError::Destination(error.to_string()))?;
+        let bucket = Bucket::open(bucket, prefix, &Variables::of_process()?)?;
+        Ok(Self::in_bucket(location.trim(), bucket))
+    }
+
+    pub(crate) fn in_bucket(name: &str, bucket: Bucket) -> Self {
+        let store = Arc::new(bucket.store());
+        Self { store, name: name.to_owned(), place: Place::Bucket(Arc::new(bucket)) }
+    }
+
+    fn in_directory(location: &str, for_writing: bool) -> Result<Self, BackupError> {
+        let path = Path::new(location);
+        // A backup that an earlier release wrote to such a directory can still be read.
+        if for_writing || !path.exists() {
+            check_is_local(location)?;
+        }
+        if for_writing {
+            // A missing parent is usually a share that is not mounted.
+            if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+                fs::metadata(parent).map_err(directory_error(parent))?;
+            }
+            create_private_dir(path).map_err(directory_error(path))?;
+        }
+        let dir = fs::read_dir(path).and_then(|_| path.canonicalize());
+        let dir = dir.map_err(directory_error(path))?;
+        let store = LocalFileSystem::new_with_prefix(&dir).map_err(storage("open"))?;
         Ok(Self {
-            store: Arc::new(PrefixStore::new(bucket_store(bucket)?, prefix)),
-            name: location.trim().to_owned(),
-            dir: None,
+            store: Arc::new(store.with_fsync(true).with_automatic_cleanup(true)),
+            name: dir.display().to_string(),
+            place: Place::Directory(dir),
         })
     }
 
-    pub(crate) async fn remove(&self, name: &object_store::path::Path) -> Result<(), BackupError> {
+    pub(crate) fn directory(&self) -> Option<&Path> {
+        if let Place::Directory(dir) = &self.place { Some(dir) } else { None }
+    }
+
+    /// Fails quickly if a bucket's server cannot be reached. Other requests retry for minutes.
+    pub(crate) async fn probe(&self) -> Result<(), BackupError> {
+        if let Place::Bucket(bucket) = &self.place { bucket.probe().await } else { Ok(()) }
+    }
+
+    /// Fails if the directory has disappeared. A write would create it again, perhaps below an unmounted share.
+    pub(crate) async fn ensure_present(&self) -> Result<(), BackupError> {
+        let Some(dir) = self.directory() else { return Ok(()) };
+        tokio::fs::metadata(dir).await.map(drop).map_err(directory_error(dir))
+    }
+
+    /// Lists the folders of the sets and series. Skips names that no backup file can have.
+    pub(crate) async fn list(&self) -> Result<Vec<ObjectMeta>, BackupError> {
+        self.ensure_present().await?;
+        match self.place.clone() {
+            Place::Bucket(bucket) => {
+                Ok([bucket.list(SETS).await?, bucket.list(PACKS).await?].concat())
+            }
+            Place::Directory(dir) => {
+                let listed = spawn_blocking(move || list_directory(&dir)).await;
+                listed.map_err(storage("list"))?.map_err(storage("list"))
+            }
+        }
+    }
+
+    pub(crate) async fn remove(&self, name: &Name) -> Result<(), BackupError> {
         match self.store.delete(name).await {
             Err(object_store::Error::NotFound { .. }) => Ok(()),
-            removed => removed.map_err(storage("remove an expired file of")),
+            removed => removed.map_err(storage("remove a file of")),
         }
     }
 
     /// Removes temporary files left by interrupted writes. A bucket needs a lifecycle rule instead.
     pub(crate) async fn remove_abandoned(&self) {
-        fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-            fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
-        }
-        let Some(dir) = self.dir.clone() else { return };
+        let Some(dir) = self.directory().map(Path::to_owned) else { return };
         let removing = move || {
-            let folders = [crate::catalog::SETS, crate::catalog::PACKS]
-                .into_iter()
-                .flat_map(|kind| entries(&dir.join(kind)));
-            for file in folders.flat_map(|folder| entries(&folder)) {
-                let name = file.file_name().unwrap_or_default().to_string_lossy();
+            let of_status = names_in(&dir)?.into_iter().filter(|name| name.starts_with(STATUS));
+            for name in file_names(&dir)?.into_iter().chain(of_status) {
                 let is_temporary =
                     name.rsplit_once('#').is_some_and(|(_, number)| number.parse::<u32>().is_ok());
+                let file = dir.join(name);
                 let age = || file.metadata().ok()?.modified().ok()?.elapsed().ok();
                 if is_temporary && age() > Some(ABANDONED_AFTER) {
-                    // On failure, the next run tries again.
                     let _ = fs::remove_file(&file);
                 }
             }
+            io::Result::Ok(())
         };
-        let _ = tokio::task::spawn_blocking(removing).await;
+        // On failure, the next run tries again.
+        let _ = spawn_blocking(removing).await;
     }
 }
 
-/// The environment, and the `AWS_*` files in `COFFER_AWS_DIR`, such as those of a mounted Secret.
-fn variables() -> Result<BTreeMap<String, String>, BackupError> {
-    let mut variables: BTreeMap<String, String> = env::vars_os()
-        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
-        .collect();
-    if let Some(dir) = env::var_os("COFFER_AWS_DIR").filter(|dir| !dir.is_empty()) {
-        let failed = |source| BackupError::Directory { path: PathBuf::from(&dir), source };
-        for entry in fs::read_dir(&dir).map_err(failed)? {
-            let entry = entry.map_err(failed)?;
-            let name = entry.file_name().to_string_lossy().into_owned();
-            if name.starts_with("AWS_") {
-                variables.insert(name, fs::read_to_string(entry.path()).map_err(failed)?);
-            }
-        }
-    }
-    Ok(variables)
+/// Rejects a path that was probably meant to be somewhere else.
+fn check_is_local(location: &str) -> Result<(), BackupError> {
+    let first = location.split('/').next().unwrap_or_default();
+    let why = if first.contains(':') {
+        "looks like a remote location, but only s3://BUCKET/PREFIX is supported"
+    } else if first.starts_with('~') {
+        "begins with a ~ that no shell has expanded"
+    } else {
+        return Ok(());
+    };
+    // The rest is not printed, because it may contain a password.
+    let start = first.split_inclusive(':').next().unwrap_or_default();
+    Err(BackupError::Destination(format!(
+        "the location `{start}…` {why}; for a local directory of that name, put ./ in front"
+    )))
 }
 
-fn bucket_store(bucket: &str) -> Result<impl ObjectStore + use<>, BackupError> {
-    let invalid = |text: &str| BackupError::Destination(text.to_owned());
-    let variables = variables()?;
-    if CREDENTIALS.iter().all(|name| variables.get(*name).is_none_or(String::is_empty)) {
-        return Err(invalid("no S3 credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"));
+/// Treats a file or folder that has just been removed as absent.
+fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    use io::ErrorKind::{NotADirectory, NotFound};
+    match result {
+        Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(None),
+        result => result.map(Some),
     }
-    let mut options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT);
-    if !Path::new("/etc/ssl/certs").exists() && env::var_os("SSL_CERT_FILE").is_none() {
-        let roots = webpki_root_certs::TLS_SERVER_ROOT_CERTS
-            .iter()
-            .filter_map(|root| Certificate::from_der(root).ok());
-        options = roots.fold(options, ClientOptions::with_root_certificate);
-    }
-    let mut builder = AmazonS3Builder::new().with_client_options(options);
-    let variable =
-        |name: &str| variables.get(name).map_or("", String::as_str).trim().to_ascii_lowercase();
-    // Values are trimmed, because one from a file or a Secret often ends with a line break.
-    for (name, value) in &variables {
-        let Some(key) =
-            name.starts_with("AWS_").then(|| name.to_ascii_lowercase().parse().ok()).flatten()
-        else {
-            continue;
-        };
-        let value = value.trim();
-        if !value.chars().all(|it| it.is_ascii_graphic() || it == ' ') {
-            return Err(invalid(&format!("{name} contains invalid characters")));
-        }
-        if name.starts_with("AWS_ENDPOINT") && !value.is_empty() {
-            let uri =
-                value.parse::<tonic::transport::Uri>().ok().filter(|uri| uri.host().is_some());
-            match uri.as_ref().and_then(|uri| uri.scheme_str()) {
-                Some("https") => {}
-                Some("http")
-                    if ["true", "1", "yes", "on"].contains(&&*variable("AWS_ALLOW_HTTP")) => {}
-                Some("http") => {
-                    return Err(invalid(&format!(
-                        "{name} does not use TLS; to allow that, set AWS_ALLOW_HTTP=true"
-                    )));
-                }
-                _ => {
-                    return Err(invalid(&format!(
-                        "{name} must be a URL, such as https://s3.example.org"
-                    )));
-                }
-            }
-        }
-        if !value.is_empty() {
-            builder = builder.with_config(key, value);
+}
+
+fn names_in(dir: &Path) -> io::Result<Vec<String>> {
+    let entries = if_present(fs::read_dir(dir))?.into_iter().flatten();
+    entries
+        .filter_map(|entry| entry.map(|it| it.file_name().into_string().ok()).transpose())
+        .collect()
+}
+
+/// The relative paths of everything in the folders of the sets and series.
+fn file_names(dir: &Path) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for kind in [SETS, PACKS] {
+        for id in names_in(&dir.join(kind))?.iter().filter(|id| id.parse::<u64>().is_ok()) {
+            let files = names_in(&dir.join(kind).join(id))?;
+            names.extend(files.iter().map(|file| format!("{kind}/{id}/{file}")));
         }
     }
-    let retries = RetryConfig { max_retries: RETRIES, ..RetryConfig::default() };
-    builder
-        .with_bucket_name(bucket)
-        .with_retry(retries)
-        .build()
-        .map_err(|error| invalid(&format!("invalid S3 settings: {error}")))
+    Ok(names)
+}
+
+fn list_directory(dir: &Path) -> io::Result<Vec<ObjectMeta>> {
+    let mut files = Vec::new();
+    for name in file_names(dir)? {
+        let is_plausible = name.ends_with(|it: char| it.is_ascii_digit());
+        let Some(location) = Name::parse(&name).ok().filter(|_| is_plausible) else { continue };
+        if let Some(file) = if_present(fs::metadata(dir.join(name)))?.filter(fs::Metadata::is_file)
+        {
+            let (last_modified, size) = (file.modified()?.into(), file.len());
+            files.push(ObjectMeta { location, last_modified, size, e_tag: None, version: None });
+        }
+    }
+    Ok(files)
 }

@@ -1,11 +1,12 @@
 //! Backup and restore errors.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use coffer_model::time::LogTime;
 use coffer_service::grpc::status::cause_of;
 
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 pub enum BackupError {
     #[error("{0}")]
     Destination(String),
@@ -13,7 +14,7 @@ pub enum BackupError {
     Directory {
         path: PathBuf,
         #[source]
-        source: std::io::Error,
+        source: Arc<std::io::Error>,
     },
     #[error("cannot {action} the backup: {why}")]
     Storage {
@@ -39,11 +40,25 @@ pub enum BackupError {
     },
     #[error("{why}")]
     Incomplete {
+        /// The newest set that can be restored in part or instead.
+        set: u64,
         /// The log time of the last usable change.
         usable_until: LogTime,
         /// The error that prevents reading further.
         why: Box<Self>,
     },
+    #[error(
+        "{folder} has lost a pack, and {chunks} chunks in its range have been purged from the cluster: states before \
+         revision {revision} may lack them"
+    )]
+    LostChunks { folder: String, chunks: u64, revision: u64 },
+    #[error(
+        "the sets {earlier} and {later} have overlapping histories, as when a restored copy and its original both back \
+         up here; compare them with `coffer backup verify`, and choose one with --set"
+    )]
+    Overlap { earlier: u64, later: u64 },
+    #[error("another backup process is writing to {0}; stop it, or use another destination")]
+    InUse(String),
     #[error("{}", cause_of(.0))]
     Cluster(Box<tonic::Status>),
 }
@@ -56,4 +71,8 @@ impl From<tonic::Status> for BackupError {
 
 pub(crate) fn storage<E: std::fmt::Display>(action: &'static str) -> impl Fn(E) -> BackupError {
     move |error| BackupError::Storage { action, why: error.to_string() }
+}
+
+pub(crate) fn directory_error(path: &Path) -> impl Fn(std::io::Error) -> BackupError {
+    move |source| BackupError::Directory { path: path.to_owned(), source: Arc::new(source) }
 }

@@ -8,7 +8,7 @@
 //! Records and the end, which is empty, are encrypted. Each is bound to the header and to its position.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use coffer_crypto::backup::{BackupKey, FileCipher, Recipient};
@@ -17,24 +17,29 @@ use coffer_login::{BackupSecret, Purpose};
 use coffer_model::backup::BackupPoint;
 use coffer_model::encoding::{decode, encode};
 use coffer_model::id::ClusterId;
-use object_store::ObjectMeta;
-use object_store::buffered::{BufReader, BufWriter};
+use object_store::buffered::BufReader;
 use object_store::path::Path;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use object_store::{ObjectMeta, ObjectStoreExt as _};
+use tokio::io::AsyncReadExt as _;
 
 use crate::destination::Destination;
 use crate::error::{BackupError, storage};
+use crate::output::Output;
 
 const MAGIC: &[u8; 8] = b"COFFERBK";
 const VERSION: u16 = 1;
 const END: u32 = 1 << 31;
 /// Maximum size of a part. Large enough for any record, which fits into one gRPC message.
 const PART_BYTES_MAX: u32 = 8 << 20;
-/// Multipart upload size. S3 allows 10,000 parts per object, which limits a snapshot to 156 GiB.
-const UPLOAD_BYTES: usize = 16 << 20;
+/// The checksum and its MAC.
+const TRAILER_BYTES: usize = 64;
 const READ_BYTES: usize = 8 << 20;
 /// Read buffer size when only the header is needed. Enough for most headers.
 const HEADER_READ_BYTES: usize = 4096;
+
+/// The length of the end, which is an encrypted empty record.
+static END_BYTES: LazyLock<usize> =
+    LazyLock::new(|| FileCipher::generate().encrypt(&[], &[]).len());
 
 /// The kind of a backup file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
@@ -61,6 +66,17 @@ impl Header {
         let stored: BTreeSet<_> = self.keys.iter().map(|(recipient, _)| recipient).collect();
         stored == recipients.iter().map(Recipient::as_bytes).collect()
     }
+
+    /// Returns the file key as it is encrypted to `key`, or fails if the file is for other keys.
+    pub(crate) fn check_key(&self, key: &BackupKey) -> Result<&[u8], BackupError> {
+        let own_recipient = key.recipient();
+        let own = self.keys.iter().find(|(recipient, _)| recipient == own_recipient.as_bytes());
+        own.map(|(_, wrapped)| &wrapped[..]).ok_or_else(|| {
+            let recipients: Vec<String> =
+                self.keys.iter().map(|(it, _)| Recipient::from_bytes(*it).to_string()).collect();
+            BackupError::WrongKey { file: self.name.clone(), recipients: recipients.join(" and ") }
+        })
+    }
 }
 
 /// The destination and keys for writing backup files.
@@ -78,7 +94,7 @@ fn context(header: &blake3::Hash, number: u64, is_end: bool) -> Vec<u8> {
 
 /// Writes one file, which becomes visible only when complete and durable.
 pub(crate) struct Writer {
-    out: BufWriter,
+    out: Output,
     hasher: blake3::Hasher,
     header: blake3::Hash,
     cipher: FileCipher,
@@ -103,12 +119,9 @@ impl WriteContext {
         let header =
             encode(&Header { cluster: self.cluster, name: name.to_string(), content, point, keys });
         let start = encode(&(MAGIC, VERSION, header));
-        let out = BufWriter::with_capacity(
-            Arc::clone(&self.destination.store),
-            name.clone(),
-            UPLOAD_BYTES,
-        );
-        let (out, hasher) = (out.with_max_concurrency(1), blake3::Hasher::new());
+        self.destination.ensure_present().await?;
+        let (out, hasher) =
+            (Output::new(self.destination.clone(), name.clone()), blake3::Hasher::new());
         let mut writer = Writer { out, hasher, header: blake3::hash(&start), cipher, records: 0 };
         let written = async {
             writer.put([&start[..], &self.secret.mac(Purpose::Header, &start)].concat()).await?;
@@ -117,14 +130,13 @@ impl WriteContext {
             let hash = writer.hasher.finalize();
             writer
                 .put([*hash.as_bytes(), self.secret.mac(Purpose::File, hash.as_bytes())].concat())
-                .await
+                .await?;
+            writer.out.finish().await
         };
         if let Err(error) = written.await {
-            // Ignore a failed abort, and report the original error.
-            let _ = writer.out.abort().await;
+            writer.out.abort().await;
             return Err(error);
         }
-        writer.out.shutdown().await.map_err(storage("write"))?;
         Ok(writer.hasher.count())
     }
 }
@@ -145,7 +157,7 @@ impl Writer {
 
     async fn put(&mut self, bytes: Vec<u8>) -> Result<(), BackupError> {
         self.hasher.update(&bytes);
-        self.out.put(bytes.into()).await.map_err(storage("write"))
+        self.out.put(bytes.into()).await
     }
 }
 
@@ -204,6 +216,32 @@ impl Reader {
         Ok(Self::with_capacity(from, file, secret, HEADER_READ_BYTES).await?.header)
     }
 
+    /// Checks that a file has a valid header and is not truncated, without reading its records.
+    pub(crate) async fn ends(
+        from: &Destination,
+        file: &ObjectMeta,
+        secret: Option<&Arc<BackupSecret>>,
+    ) -> Result<Header, BackupError> {
+        let reader = Self::with_capacity(from, file, secret, HEADER_READ_BYTES).await?;
+        if file.size <= HEADER_READ_BYTES as u64 {
+            return reader.finish().await;
+        }
+        let tail_bytes = size_of::<u32>() + *END_BYTES + TRAILER_BYTES;
+        let tail = from.store.get_range(&file.location, file.size - tail_bytes as u64..file.size);
+        let tail = tail.await.map_err(storage("read"))?;
+        let has_end = tail.first_chunk().is_some_and(|length| {
+            u64::from(u32::from_le_bytes(*length) ^ END) == *END_BYTES as u64
+        });
+        let Some(trailer) = tail.last_chunk::<TRAILER_BYTES>().filter(|_| has_end) else {
+            return Err(reader.input.damaged("it is truncated"));
+        };
+        let (checksum, mac) = trailer.split_at(blake3::OUT_LEN);
+        if secret.is_some_and(|secret| !secret.verifies(Purpose::File, checksum, mac)) {
+            return Err(reader.input.damaged("it was altered"));
+        }
+        Ok(reader.header)
+    }
+
     async fn with_capacity(
         from: &Destination,
         file: &ObjectMeta,
@@ -240,17 +278,7 @@ impl Reader {
 
     /// Unwraps the file key, so that further records are decrypted.
     pub(crate) fn unlock(&mut self, key: &BackupKey) -> Result<(), BackupError> {
-        let (own_recipient, keys) = (key.recipient(), &self.header.keys);
-        let Some((_, wrapped)) =
-            keys.iter().find(|(recipient, _)| recipient == own_recipient.as_bytes())
-        else {
-            let recipients: Vec<String> =
-                keys.iter().map(|(it, _)| Recipient::from_bytes(*it).to_string()).collect();
-            return Err(BackupError::WrongKey {
-                file: self.input.name.clone(),
-                recipients: recipients.join(" and "),
-            });
-        };
+        let wrapped = self.header.check_key(key)?;
         self.cipher = Some(
             key.unwrap_cipher(wrapped)
                 .map_err(|_| self.input.damaged("its key cannot be decrypted"))?,

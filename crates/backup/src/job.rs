@@ -1,23 +1,25 @@
-//! The backup job, one-shot or continuous (`--follow`). In continuous mode, metadata and chunks have separate loops, so
-//! that a long chunk copy does not delay the metadata.
+//! The backup job, one-shot or continuous (`--follow`). In continuous mode, metadata, chunks and checks of the
+//! destination have separate loops, so that neither a long copy nor a long listing delays the metadata.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coffer_crypto::backup::Recipient;
 use coffer_model::backup::BackupPoint;
-use coffer_service::clock::now_ms;
+use coffer_service::clock::{now_ms, since_epoch};
 use coffer_service::observe::metrics::{IntGauge, Metrics, MetricsError};
 use coffer_service::process::health::Health;
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use crate::catalog::Catalog;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Source};
 use crate::destination::Destination;
 use crate::error::BackupError;
 use crate::file::WriteContext;
+use crate::inventory::{Check, Inventory};
+use crate::lease::RENEW_INTERVAL;
 use crate::packs::Packs;
 use crate::sets::{Sets, Tip, expire};
 
@@ -25,6 +27,14 @@ use crate::sets::{Sets, Tip, expire};
 pub const ROLE: &str = "backup";
 /// Interval between backup rounds. A change is stored within this time plus the duration of one round.
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between checks of the destination.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The timestamp metrics stop advancing this long after the start of the last successful check.
+const CHECK_VALIDITY: Duration = Duration::from_secs(90);
+/// How long a stopping process tries to end its lease.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of problems that one check logs.
+const LOGGED_PROBLEMS_MAX: usize = 20;
 /// How often expired files are removed and missing chunks are retried.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -38,7 +48,7 @@ pub struct Options {
     pub chunks: bool,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct BackupStats {
     /// The cluster state that the backup restores to.
     pub point: BackupPoint,
@@ -51,16 +61,19 @@ pub struct BackupStats {
     pub chunk_bytes: u64,
     /// Chunks that no storage node has.
     pub missing_chunks: u64,
+    /// The problems that the run found in the destination and repaired.
+    pub repaired_problems: Vec<BackupError>,
+    /// The problems that remain, until the sets that they affect expire.
+    pub problems: Vec<BackupError>,
+    /// Whether no earlier run has reported one of `problems`.
+    pub has_new_problem: bool,
 }
 
 pub struct Job {
     cluster: Cluster,
-    author: WriteContext,
+    inventory: Inventory,
     options: Options,
 }
-
-/// Receives the end of the newest stored set, and the time (ms) at which it was the cluster's current state.
-type TipReceiver = watch::Receiver<Option<(Tip, u64)>>;
 
 impl Job {
     pub fn new(cluster: Cluster, destination: Destination, options: Options) -> Self {
@@ -71,43 +84,20 @@ impl Job {
             secret,
             recipients: options.recipients.clone(),
         };
-        Self { cluster, author, options }
+        Self { cluster, inventory: Inventory::new(author), options }
     }
 
-    /// Stores what has changed since the last run, and removes what has expired.
+    const fn run(&self) -> Run<'_, Cluster> {
+        Run { cluster: &self.cluster, inventory: &self.inventory, options: &self.options }
+    }
+
+    /// Stores what has changed since the last run or is lost from the destination, and removes what has expired.
     pub async fn run_once(&self) -> Result<BackupStats, BackupError> {
-        let began_ms = now_ms();
-        let mut sets = Sets::open(&self.cluster, &self.author, self.options.keep).await?;
-        // Clean up first, in case the destination is full.
-        report("remove expired sets", self.clean_up().await.map(drop));
-        // Catch up twice, so that a second member confirms or replaces what the first sent.
-        let (first_bytes, (tip, second_bytes)) = (sets.catch_up().await?.1, sets.catch_up().await?);
-        let metadata_bytes = first_bytes + second_bytes;
-        let (mut packs, is_new_set) =
-            (Packs::new(&self.cluster, &self.author), tip.set >= began_ms);
-        if self.options.chunks {
-            packs.catch_up(&tip).await?;
-            report("tidy the packs", packs.maintain(&tip, is_new_set).await);
-        }
-        let (chunks, chunk_bytes) = packs.copied;
-        Ok(BackupStats {
-            point: tip.point,
-            is_new_set,
-            metadata_bytes,
-            chunks,
-            chunk_bytes,
-            missing_chunks: packs.missing,
-        })
+        self.run().once().await
     }
 
-    /// Removes abandoned and expired files. Returns the remaining size in bytes.
-    async fn clean_up(&self) -> Result<u64, BackupError> {
-        self.author.destination.remove_abandoned().await;
-        expire(&self.author, self.options.keep, self.options.chunks).await?;
-        Ok(Catalog::list(&self.author.destination).await?.spans().map(|span| span.file.size).sum())
-    }
-
-    /// Backs up continuously until the future is dropped. Fails only if the destination is unusable at startup.
+    /// Backs up continuously until the future is dropped. Fails only if the destination is unusable at startup, or if another
+    /// writer takes it.
     pub async fn follow(
         &self,
         metrics: &Metrics,
@@ -115,59 +105,220 @@ impl Job {
     ) -> Result<Infallible, BackupError> {
         let gauges = Gauges::new(metrics, self.options.chunks)
             .expect("the names are valid and are registered once");
-        let mut sets = Sets::open(&self.cluster, &self.author, self.options.keep).await?;
+        self.inventory.claim().await?;
         health.set_serving().await;
-        tracing::info!(destination = self.author.destination.name, "following the cluster");
-        let (stored, current) = watch::channel(None);
-        let metadata = async {
-            let (mut rounds, mut failures) = (interval(ROUND_INTERVAL), FailureLog::of("metadata"));
-            rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            loop {
-                rounds.tick().await;
-                let requested_ms = now_ms();
-                if let Some((tip, bytes)) = failures.note(sets.catch_up().await) {
-                    gauges.metadata.set(number(requested_ms / 1000));
-                    gauges.bytes.add(number(bytes));
-                    stored.send_replace(Some((tip, requested_ms)));
-                }
-            }
+        tracing::info!(
+            destination = self.inventory.author.destination.name,
+            "following the cluster"
+        );
+        self.run().follow(&gauges).await
+    }
+
+    /// Ends the lease of a run that was interrupted, so that the next one need not wait.
+    pub async fn release(&self) {
+        release(&self.inventory).await;
+    }
+}
+
+async fn release(inventory: &Inventory) {
+    // On failure, the lease ends by itself.
+    let _ = timeout(RELEASE_TIMEOUT, inventory.release()).await;
+}
+
+/// The work of a job.
+pub(crate) struct Run<'a, S> {
+    pub(crate) cluster: &'a S,
+    pub(crate) inventory: &'a Inventory,
+    pub(crate) options: &'a Options,
+}
+
+/// Holds the last successful check.
+type Checks = watch::Sender<Arc<Check>>;
+/// Receives the end of the newest stored set, and the time (s) at which it was the cluster's current state.
+type TipReceiver = watch::Receiver<Option<(Tip, u64)>>;
+
+impl<S: Source> Run<'_, S> {
+    pub(crate) async fn once(&self) -> Result<BackupStats, BackupError> {
+        self.inventory.claim().await?;
+        let stats = tokio::select! {
+            stats = self.copy_once() => stats,
+            error = self.renew_lease() => Err(error),
         };
-        let cleaning = async {
-            loop {
-                report(
-                    "remove expired sets",
-                    self.clean_up().await.map(|bytes| gauges.bytes.set(number(bytes))),
-                );
-                sleep(MAINTENANCE_INTERVAL).await;
+        match stats {
+            Ok(_) => self.inventory.release().await?,
+            Err(_) => release(self.inventory).await,
+        }
+        stats
+    }
+
+    async fn copy_once(&self) -> Result<BackupStats, BackupError> {
+        let mut check = self.inventory.check().await?;
+        // Clean up first, in case the destination is full.
+        if self.clean_up(&check).await {
+            check = self.inventory.check().await?;
+        }
+        let mut sets = Sets::new(self.cluster, self.inventory, self.options.keep);
+        // Catch up twice, so that a second member confirms or replaces what the first sent.
+        let first_bytes = sets.catch_up(&check).await?.1;
+        let (tip, second_bytes) = sets.catch_up(&check).await?;
+        let is_new_set = !check.catalog.sets.contains_key(&tip.set);
+        let mut packs = Packs::new(self.cluster, self.inventory);
+        if self.options.chunks {
+            packs.catch_up(&tip, &check).await?;
+            let catalog = self.inventory.check().await?.catalog;
+            report("tidy the packs", packs.maintain(&tip, &catalog, is_new_set).await);
+        }
+        // Report success only for what the destination has.
+        let catalog = self.inventory.check().await?.catalog;
+        catalog.break_in(tip.set).map_or(Ok(()), Err)?;
+        if self.options.chunks && catalog.coverage_of(tip.set) < tip.point.feed {
+            let file = self.inventory.author.destination.name.clone();
+            return Err(BackupError::Damaged { file, why: "a pack was lost during the run" });
+        }
+        let (problems, mut repaired_problems) = (catalog.problems(), check.catalog.problems());
+        let remaining: BTreeSet<String> = problems.iter().map(ToString::to_string).collect();
+        repaired_problems.retain(|problem| {
+            !remaining.contains(&problem.to_string())
+                && matches!(problem, BackupError::Damaged { .. })
+        });
+        Ok(BackupStats {
+            point: tip.point,
+            is_new_set,
+            metadata_bytes: first_bytes + second_bytes,
+            chunks: packs.copied.0,
+            chunk_bytes: packs.copied.1,
+            missing_chunks: if self.options.chunks { catalog.missing_chunks() } else { 0 },
+            repaired_problems,
+            has_new_problem: self.inventory.note_reported(&problems),
+            problems,
+        })
+    }
+
+    /// Removes abandoned and expired files. Returns whether the check may be out of date as a result.
+    async fn clean_up(&self, check: &Check) -> bool {
+        self.inventory.author.destination.remove_abandoned().await;
+        let Options { keep, chunks, .. } = *self.options;
+        let expired = expire(self.inventory, &check.catalog, keep, chunks).await;
+        let is_outdated = !matches!(expired, Ok(false));
+        report("remove expired sets", expired.map(drop));
+        is_outdated
+    }
+
+    /// Returns only if the destination belongs to another writer.
+    async fn renew_lease(&self) -> BackupError {
+        let mut failures = FailureLog::of("status");
+        loop {
+            sleep(RENEW_INTERVAL).await;
+            match self.inventory.save().await {
+                Err(
+                    error @ (BackupError::InUse(_)
+                    | BackupError::Foreign(_)
+                    | BackupError::Newer(_)),
+                ) => return error,
+                saved => _ = failures.note(saved),
             }
-        };
-        tokio::select! {
-            never = metadata => Ok(never),
-            never = cleaning => Ok(never),
-            never = self.follow_chunks(current, &gauges) => Ok(never),
         }
     }
 
-    async fn follow_chunks(&self, mut current: TipReceiver, gauges: &Gauges) -> Infallible {
-        let Some((time, missing)) = &gauges.chunks else { return std::future::pending().await };
+    pub(crate) async fn follow(&self, gauges: &Gauges) -> Result<Infallible, BackupError> {
+        let following = async {
+            let checks = Checks::new(Arc::new(self.inventory.check().await?));
+            let (tips, current) = watch::channel(None);
+            tokio::select! {
+                never = self.follow_metadata(&checks, &tips, gauges) => Ok(never),
+                never = self.follow_chunks(&checks, current, gauges) => Ok(never),
+                never = self.follow_destination(&checks, gauges) => Ok(never),
+            }
+        };
+        tokio::select! {
+            failed = following => failed,
+            error = self.renew_lease() => Err(error),
+        }
+    }
+
+    async fn follow_metadata(
+        &self,
+        checks: &Checks,
+        tips: &watch::Sender<Option<(Tip, u64)>>,
+        gauges: &Gauges,
+    ) -> Infallible {
+        let mut sets = Sets::new(self.cluster, self.inventory, self.options.keep);
+        let (mut rounds, mut failures) = (interval(ROUND_INTERVAL), FailureLog::of("metadata"));
+        rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            rounds.tick().await;
+            let check = Arc::clone(&checks.borrow());
+            let overdue = check.began.elapsed().saturating_sub(CHECK_VALIDITY);
+            let current_s = since_epoch().saturating_sub(overdue).as_secs();
+            if let Some((tip, bytes)) = failures.note(sets.catch_up(&check).await) {
+                gauges.metadata.set(number(current_s));
+                gauges.bytes.add(number(bytes));
+                tips.send_replace(Some((tip, current_s)));
+            }
+        }
+    }
+
+    async fn follow_chunks(
+        &self,
+        checks: &Checks,
+        mut current: TipReceiver,
+        gauges: &Gauges,
+    ) -> Infallible {
+        let Some((time, _)) = &gauges.chunks else { return std::future::pending().await };
         let (mut packs, mut failures) =
-            (Packs::new(&self.cluster, &self.author), FailureLog::of("chunks"));
+            (Packs::new(self.cluster, self.inventory), FailureLog::of("chunks"));
         let (mut next_maintenance, mut repacked_ms) = (Instant::now(), now_ms());
         while current.changed().await.is_ok() {
-            let Some((tip, requested_ms)) = *current.borrow_and_update() else { continue };
-            let before = packs.copied.1;
-            if failures.note(packs.catch_up(&tip).await).is_some() {
-                time.set(number(requested_ms / 1000));
-                if tip.set > repacked_ms || next_maintenance <= Instant::now() {
-                    report("tidy the packs", packs.maintain(&tip, tip.set > repacked_ms).await);
+            let Some((tip, current_s)) = *current.borrow_and_update() else { continue };
+            let (check, before) = (Arc::clone(&checks.borrow()), packs.copied.1);
+            if failures.note(packs.catch_up(&tip, &check).await).is_some() {
+                time.set(number(current_s));
+                let repack = tip.set > repacked_ms;
+                if (repack || next_maintenance <= Instant::now())
+                    && check.catalog.sets.contains_key(&tip.set)
+                {
+                    report("tidy the packs", packs.maintain(&tip, &check.catalog, repack).await);
                     (next_maintenance, repacked_ms) =
                         (Instant::now() + MAINTENANCE_INTERVAL, repacked_ms.max(tip.set));
                 }
             }
-            missing.set(number(packs.missing));
             gauges.bytes.add(number(packs.copied.1 - before));
         }
         std::future::pending().await
+    }
+
+    /// Checks the destination, for the other loops to repair, and removes expired sets.
+    async fn follow_destination(&self, checks: &Checks, gauges: &Gauges) -> Infallible {
+        let (mut failures, mut next_maintenance) = (FailureLog::of("check"), Instant::now());
+        let mut logged_problems = BTreeSet::new();
+        loop {
+            let check = Arc::clone(&checks.borrow());
+            let problems: BTreeSet<_> =
+                check.catalog.problems().iter().map(ToString::to_string).collect();
+            for problem in problems.difference(&logged_problems).take(LOGGED_PROBLEMS_MAX) {
+                tracing::warn!(
+                    problem,
+                    "the backup is not intact; copying again what the cluster still has"
+                );
+            }
+            gauges.problems.set(number(problems.len() as u64));
+            gauges.bytes.set(number(check.catalog.bytes()));
+            if let Some((_, missing_chunks)) = &gauges.chunks {
+                missing_chunks.set(number(check.catalog.missing_chunks()));
+            }
+            logged_problems = problems;
+            if next_maintenance <= Instant::now() {
+                self.clean_up(&check).await;
+                next_maintenance = Instant::now() + MAINTENANCE_INTERVAL;
+            }
+            loop {
+                sleep(CHECK_INTERVAL).await;
+                if let Some(check) = failures.note(self.inventory.check().await) {
+                    checks.send_replace(Arc::new(check));
+                    break;
+                }
+            }
+        }
     }
 }
 
@@ -211,15 +362,16 @@ impl FailureLog {
     }
 }
 
-struct Gauges {
+pub(crate) struct Gauges {
     metadata: IntGauge,
+    pub(crate) problems: IntGauge,
     bytes: IntGauge,
     /// The chunk timestamp and missing-chunk gauges; only with `--chunks`.
     chunks: Option<(IntGauge, IntGauge)>,
 }
 
 impl Gauges {
-    fn new(metrics: &Metrics, with_chunks: bool) -> Result<Self, MetricsError> {
+    pub(crate) fn new(metrics: &Metrics, with_chunks: bool) -> Result<Self, MetricsError> {
         let chunks = || -> Result<_, MetricsError> {
             Ok((
                 metrics.gauge(
@@ -236,6 +388,10 @@ impl Gauges {
             metadata: metrics.gauge(
                 "coffer_backup_metadata_timestamp_seconds",
                 "Time up to which the backup has all metadata; 0 until the first success",
+            )?,
+            problems: metrics.gauge(
+                "coffer_backup_problems",
+                "Damaged files, gaps and losses that the last check of the destination found",
             )?,
             bytes: metrics.gauge("coffer_backup_bytes", "Size of the backup")?,
             chunks: with_chunks.then(chunks).transpose()?,

@@ -20,6 +20,14 @@ use crate::cluster::{Cluster, invalid_answer};
 /// Chunks fetched per batch. Bounds memory at 33 MiB, even if the listed chunk lengths are wrong.
 pub(crate) const BATCH: usize = 32;
 
+pub(crate) trait ChunkStore {
+    /// Returns the chunks found on any replica. Fails if a chunk was not found and one of its nodes is unreachable.
+    async fn fetch(&mut self, chunks: &[ChunkId]) -> Result<BTreeMap<ChunkId, Bytes>, Status>;
+
+    /// Stores chunks that fit into one call on their nodes. Each must reach two of them; repair makes the third copy.
+    async fn store(&mut self, chunks: &[SealedChunk<Bytes>]) -> Result<(), Status>;
+}
+
 /// Clients for the storage nodes named in a `ListChunksResponse`.
 pub(crate) struct Nodes {
     layouts: Vec<Layout>,
@@ -65,11 +73,32 @@ impl Nodes {
             .filter(|node| self.clients.contains_key(node))
     }
 
-    /// Returns the chunks found on any replica. Fails if a chunk was not found and one of its nodes is unreachable.
-    pub(crate) async fn fetch(
-        &mut self,
-        chunks: &[ChunkId],
-    ) -> Result<BTreeMap<ChunkId, Bytes>, Status> {
+    async fn pull(
+        &self,
+        node: NodeId,
+        mut chunks: &[ChunkId],
+    ) -> Result<Vec<(ChunkId, Bytes)>, Status> {
+        let (mut client, mut found) = (self.clients[&node].clone(), Vec::new());
+        while !chunks.is_empty() {
+            let chunk_ids = chunks.iter().map(|id| id.as_bytes().to_vec().into()).collect();
+            let request = pb::PullChunksRequest { chunk_ids, grant: self.grant.clone() };
+            let response =
+                catch_decode_panic(client.pull_chunks(request)).await?.into_inner().chunks;
+            // Chunks after the last returned one either did not fit into the response or are absent.
+            let Some(last) = response.iter().rposition(|bytes| !bytes.is_empty()) else { break };
+            let intact = chunks
+                .iter()
+                .zip(response)
+                .filter_map(|(id, bytes)| SealedChunk::check(*id, bytes).ok());
+            found.extend(intact.map(|chunk| (chunk.id(), chunk.into_bytes())));
+            chunks = chunks.get(last + 1..).unwrap_or_default();
+        }
+        Ok(found)
+    }
+}
+
+impl ChunkStore for Nodes {
+    async fn fetch(&mut self, chunks: &[ChunkId]) -> Result<BTreeMap<ChunkId, Bytes>, Status> {
         let (mut found, mut tried) = (BTreeMap::new(), BTreeSet::new());
         loop {
             let mut calls = BTreeMap::<NodeId, Vec<ChunkId>>::new();
@@ -105,31 +134,7 @@ impl Nodes {
         }
     }
 
-    async fn pull(
-        &self,
-        node: NodeId,
-        mut chunks: &[ChunkId],
-    ) -> Result<Vec<(ChunkId, Bytes)>, Status> {
-        let (mut client, mut found) = (self.clients[&node].clone(), Vec::new());
-        while !chunks.is_empty() {
-            let chunk_ids = chunks.iter().map(|id| id.as_bytes().to_vec().into()).collect();
-            let request = pb::PullChunksRequest { chunk_ids, grant: self.grant.clone() };
-            let response =
-                catch_decode_panic(client.pull_chunks(request)).await?.into_inner().chunks;
-            // Chunks after the last returned one either did not fit into the response or are absent.
-            let Some(last) = response.iter().rposition(|bytes| !bytes.is_empty()) else { break };
-            let intact = chunks
-                .iter()
-                .zip(response)
-                .filter_map(|(id, bytes)| SealedChunk::check(*id, bytes).ok());
-            found.extend(intact.map(|chunk| (chunk.id(), chunk.into_bytes())));
-            chunks = chunks.get(last + 1..).unwrap_or_default();
-        }
-        Ok(found)
-    }
-
-    /// Stores chunks that fit into one call on their nodes. Each must reach two of them; repair makes the third copy.
-    pub(crate) async fn store(&mut self, chunks: &[SealedChunk<Bytes>]) -> Result<(), Status> {
+    async fn store(&mut self, chunks: &[SealedChunk<Bytes>]) -> Result<(), Status> {
         let layout = self.layouts.first().ok_or_else(|| invalid_answer("no layout"))?;
         let mut calls = BTreeMap::<NodeId, Vec<Bytes>>::new();
         for chunk in chunks {

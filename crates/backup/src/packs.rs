@@ -1,16 +1,20 @@
 //! Writes chunks into packs. The feed lists chunks in commit order, so a series resumes from one position. Repacking
-//! never reads a pack: it fetches the range from the cluster again, without the chunks purged since.
+//! and repair never read a pack: they fetch the range from the cluster again, without the chunks purged since.
 
 use bytes::Bytes;
 use coffer_model::backup::BackupPoint;
 use coffer_service::clock::now_ms;
+use object_store::path::Path;
+use tokio::time::Instant;
 
-use crate::catalog::{Catalog, Span, chain, coverage, pack_name};
-use crate::cluster::{Cluster, is_other_log};
+use crate::catalog::{Catalog, Span, chain, gaps, pack_name};
+use crate::cluster::Source;
 use crate::error::BackupError;
-use crate::file::{Content, Reader, WriteContext};
-use crate::nodes::{BATCH, Nodes, id_of};
+use crate::file::{Content, Reader};
+use crate::inventory::{Check, Inventory};
+use crate::nodes::{BATCH, ChunkStore as _, id_of};
 use crate::sets::Tip;
+use crate::status::{LISTED_MAX, LostChunks};
 
 /// Size at which a pack is closed. Packs are built in memory.
 const PACK_BYTES: u64 = 32 << 20;
@@ -19,17 +23,36 @@ const MERGED_MIN: usize = 32;
 /// Minimum size of a pack that is rewritten to drop its purged chunks.
 const SPARSE_BYTES_MIN: u64 = 1 << 20;
 
-pub(crate) struct Packs<'a> {
-    cluster: &'a Cluster,
-    author: &'a WriteContext,
-    /// The current series ID and the feed position that it reaches; `None` until checked against the cluster's log.
-    end: Option<(u64, u64)>,
-    /// The set that was current when `end` was checked.
-    checked_in: u64,
+pub(crate) struct Packs<'a, S> {
+    cluster: &'a S,
+    inventory: &'a Inventory,
+    /// `None` until the destination's newest series has been compared with the cluster.
+    series: Option<Series>,
+    repair: Repair,
     /// Totals written: (chunks, bytes).
     pub(crate) copied: (u64, u64),
-    /// Number of chunks in the series that no storage node had.
-    pub(crate) missing: u64,
+}
+
+/// The series that is being written.
+#[derive(Clone, Copy)]
+struct Series {
+    id: u64,
+    /// The feed position that it reaches.
+    end: u64,
+    /// A point of the history that it follows, unless it has no intact pack.
+    point: Option<BackupPoint>,
+    /// The set that was current when `point` was last found in the cluster's log.
+    checked_in: u64,
+}
+
+/// The work that a check has found in the series.
+#[derive(Default)]
+struct Repair {
+    gaps: Vec<(u64, u64)>,
+    /// The packs to remove once the gaps are filled.
+    damaged_packs: Vec<Path>,
+    /// When this work last changed. A check that began earlier is out of date.
+    updated: Option<Instant>,
 }
 
 /// The chunks fetched for a range of the feed.
@@ -39,52 +62,146 @@ struct Fetched {
     missing: u64,
 }
 
-impl<'a> Packs<'a> {
-    pub(crate) const fn new(cluster: &'a Cluster, author: &'a WriteContext) -> Self {
-        Self { cluster, author, end: None, checked_in: 0, copied: (0, 0), missing: 0 }
+impl Series {
+    const fn starting_with(tip: &Tip) -> Self {
+        Self { id: tip.set, end: 0, point: None, checked_in: tip.set }
+    }
+}
+
+impl<'a, S: Source> Packs<'a, S> {
+    pub(crate) fn new(cluster: &'a S, inventory: &'a Inventory) -> Self {
+        Self { cluster, inventory, series: None, repair: Repair::default(), copied: (0, 0) }
     }
 
-    /// Copies the chunks that the metadata up to `tip` refers to.
-    pub(crate) async fn catch_up(&mut self, tip: &Tip) -> Result<(), BackupError> {
-        // A diverged history always starts a new set, so one check per set suffices.
-        let (series, mut after) = match self.end.filter(|_| self.checked_in == tip.set) {
-            Some(end) => end,
-            None => self.find_end(tip).await?,
+    /// Copies the chunks that the metadata up to `tip` refers to, including those that `check` found to be lost.
+    pub(crate) async fn catch_up(&mut self, tip: &Tip, check: &Check) -> Result<(), BackupError> {
+        let mut series = match self.series {
+            Some(series) => series,
+            None => self.newest_series(tip, &check.catalog).await?,
         };
-        (self.end, self.checked_in) = (Some((series, after)), tip.set);
-        while after < tip.point.feed {
-            let fetched = self.fetch(tip.point, after, tip.point.feed, PACK_BYTES).await?;
-            self.write(series, after, &fetched, tip.point).await?;
-            (after, self.missing) = (fetched.until, self.missing + fetched.missing);
-            self.end = Some((series, after));
+        // A diverged history always starts a new set, so one comparison per set suffices.
+        if let Some(point) = series.point.filter(|_| series.checked_in != tip.set)
+            && series.id < tip.set
+            && !self.cluster.has_point(point).await?
+        {
+            tracing::warn!("the cluster's history has changed; copying all chunks again");
+            (series, self.repair) = (Series::starting_with(tip), Repair::default());
+        }
+        series.checked_in = tip.set;
+        self.series = Some(series);
+        if self.repair.gaps.is_empty() && self.repair.updated <= Some(check.began) {
+            self.repair = self.plan_repair(series, tip, &check.catalog).await?;
+        }
+        while let Some(&(after, until)) = self.repair.gaps.last() {
+            let reached = self.copy(series.id, (after, until), tip.point).await?;
+            self.repair.gaps.pop();
+            self.repair.gaps.extend((reached < until).then_some((reached, until)));
+            self.repair.updated = Some(Instant::now());
+        }
+        while let Some(name) = self.repair.damaged_packs.pop() {
+            self.inventory.remove(&name).await?;
+        }
+        while series.end < tip.point.feed {
+            series.end = self.copy(series.id, (series.end, tip.point.feed), tip.point).await?;
+            series.point = Some(tip.point);
+            self.series = Some(series);
         }
         Ok(())
     }
 
-    /// Resumes the newest series if the cluster's history and the recipients are unchanged; otherwise starts a new one.
-    async fn find_end(&mut self, tip: &Tip) -> Result<(u64, u64), BackupError> {
-        let catalog = Catalog::list(&self.author.destination).await?;
-        self.missing = 0;
-        let Some((&series, packs)) = catalog.series.last_key_value() else {
-            return Ok((tip.set, 0));
+    /// The destination's newest series, or a new one if the recipients or the timeline have changed.
+    async fn newest_series(&self, tip: &Tip, catalog: &Catalog) -> Result<Series, BackupError> {
+        let (author, new) = (&self.inventory.author, Series::starting_with(tip));
+        let Some((&id, packs)) = catalog.series.last_key_value() else { return Ok(new) };
+        let newest = packs.iter().filter(|pack| pack.is_intact()).max_by_key(|it| it.written_ms);
+        let header = match newest {
+            Some(pack) => {
+                Some(Reader::header(&author.destination, &pack.file, Some(&author.secret)).await?)
+            }
+            None => None,
         };
-        let newest = packs.iter().max_by_key(|pack| pack.written_ms).expect("a series has a pack");
-        let header =
-            Reader::header(&self.author.destination, &newest.file, Some(&self.author.secret))
-                .await?;
-        let is_same = match self.cluster.chunks(Some(header.point), 0, 0).await {
-            Err(status) if is_other_log(&status) && series < tip.set => false,
-            answer => answer
-                .map(|_| header.has_recipients(&self.author.recipients) || series >= tip.set)?,
+        let is_same = match &header {
+            Some(header) => header.has_recipients(&author.recipients),
+            None => self.inventory.with_status(|status| {
+                status.timelines.last().is_none_or(|(_, first_set)| *first_set <= id)
+            }),
         };
-        if !is_same {
+        if !is_same && id < tip.set {
             tracing::warn!(
-                "the cluster's history or the backup keys have changed; copying all chunks again"
+                "the backup keys or the cluster's history have changed; copying all chunks again"
             );
-            return Ok((tip.set, 0));
+            return Ok(new);
         }
-        self.missing = chain(packs, 0).iter().map(|pack| pack.missing).sum();
-        Ok((series, coverage(packs)))
+        let end = catalog.end_of_series(id).min(tip.point.feed);
+        Ok(Series { id, end, point: header.map(|header| header.point), checked_in: 0 })
+    }
+
+    /// Finds the gaps and damaged packs of the series. What cannot be copied again is recorded before a new pack hides it.
+    async fn plan_repair(
+        &self,
+        series: Series,
+        tip: &Tip,
+        catalog: &Catalog,
+    ) -> Result<Repair, BackupError> {
+        let packs = catalog.series.get(&series.id).map_or(&[][..], Vec::as_slice);
+        let end = catalog.end_of_series(series.id).min(series.end);
+        let gaps = gaps(packs.iter().filter(|pack| pack.is_intact()), 0, end);
+        // Only states before the tip can need a chunk that has been purged.
+        let has_earlier_states =
+            catalog.sets.range(series.id..).any(|(_, set)| !set.files().is_empty());
+        for &range in gaps.iter().filter(|_| has_earlier_states) {
+            self.record_loss(series.id, range, tip.point).await?;
+        }
+        let mut damaged_packs = Vec::new();
+        for pack in packs.iter().filter(|pack| pack.is_damaged() && pack.until <= end) {
+            let has_loss = || {
+                self.inventory.with_status(|status| {
+                    let mut losses = status.losses.iter().filter(|loss| loss.series == series.id);
+                    losses.any(|loss| loss.after < pack.until && pack.after < loss.until)
+                })
+            };
+            // A pack that was rewritten without its purged chunks leaves no gap.
+            if has_earlier_states && !has_loss() {
+                self.record_loss(series.id, (pack.after, pack.until), tip.point).await?;
+            }
+            // The readable part of a damaged pack may have the only copy of a purged chunk.
+            damaged_packs.extend((!has_loss()).then(|| pack.file.location.clone()));
+        }
+        Ok(Repair { gaps, damaged_packs, updated: Some(Instant::now()) })
+    }
+
+    /// Records in the status how many chunks of a lost range have been purged, if any. Every position once had a chunk.
+    async fn record_loss(
+        &self,
+        series: u64,
+        (after, until): (u64, u64),
+        point: BackupPoint,
+    ) -> Result<(), BackupError> {
+        let (listed, _) = self.measure(point, after, until).await?;
+        let chunks = until.saturating_sub(after).saturating_sub(listed);
+        if chunks == 0 {
+            return Ok(());
+        }
+        let (revision, found_ms) = (point.revision, now_ms());
+        self.inventory.with_status(|status| {
+            let losses = &mut status.losses;
+            losses.retain(|it| (it.series, it.after, it.until) != (series, after, until));
+            losses.truncate(LISTED_MAX - 1);
+            losses.push(LostChunks { series, after, until, chunks, revision, found_ms });
+        });
+        self.inventory.save().await
+    }
+
+    /// Writes one pack from the start of a range. Returns the position that it reaches.
+    async fn copy(
+        &mut self,
+        series: u64,
+        (after, until): (u64, u64),
+        point: BackupPoint,
+    ) -> Result<u64, BackupError> {
+        let fetched = self.fetch(point, after, until, PACK_BYTES).await?;
+        self.write(series, after, &fetched, point).await?;
+        Ok(fetched.until)
     }
 
     /// Fetches the chunks in `(after, until]`, stopping once `bytes_max` is reached.
@@ -99,7 +216,7 @@ impl<'a> Packs<'a> {
             (Fetched { until: after, chunks: Vec::new(), missing: 0 }, 0);
         while fetched.until < until {
             let list = self.cluster.chunks(Some(point), fetched.until, until).await?;
-            let mut nodes = Nodes::of(self.cluster, &list)?;
+            let mut nodes = self.cluster.nodes(&list)?;
             for batch in list.chunks.chunks(BATCH) {
                 if bytes >= bytes_max {
                     return Ok(fetched);
@@ -130,24 +247,31 @@ impl<'a> Packs<'a> {
             );
         }
         let name = pack_name(series, (after, fetched.until), now_ms(), fetched.missing);
-        let written = self.author.write(&name, (Content::Chunks, point), async |writer| {
+        let written = self.inventory.write(&name, (Content::Chunks, point), async |writer| {
             for chunk in &fetched.chunks {
                 writer.record(chunk).await?;
             }
             Ok(())
         });
-        self.copied = (self.copied.0 + fetched.chunks.len() as u64, self.copied.1 + written.await?);
+        self.copied =
+            (self.copied.0 + fetched.chunks.len() as u64, self.copied.1 + written.await?.size);
         Ok(())
     }
 
     /// Retries missing chunks, and removes expired packs. With `repack`, also rewrites packs that are small or mostly purged.
-    pub(crate) async fn maintain(&mut self, tip: &Tip, repack: bool) -> Result<(), BackupError> {
-        let catalog = Catalog::list(&self.author.destination).await?;
-        let Some((series, _)) = self.end else { return Ok(()) };
+    pub(crate) async fn maintain(
+        &mut self,
+        tip: &Tip,
+        catalog: &Catalog,
+        repack: bool,
+    ) -> Result<(), BackupError> {
+        let Some(Series { id: series, .. }) = self.series else { return Ok(()) };
         // Keep the packs from before a cluster restore: they may be the only copies until this series has its own.
         let Some(packs) = catalog.series.get(&series) else { return Ok(()) };
+        let needed = catalog.oldest_needed_series();
+        self.inventory.with_status(|status| status.series.retain(|id, _| *id >= needed));
         for pack in catalog.expired_packs(tip.point.feed) {
-            self.author.destination.remove(&pack.file.location).await?;
+            self.inventory.remove(&pack.file.location).await?;
         }
         let live = chain(packs, 0);
         let mut rest = &live[..];
@@ -166,7 +290,6 @@ impl<'a> Packs<'a> {
                 && (fetched.missing < missing || is_due && fetched.missing == 0)
             {
                 self.write(series, after, &fetched, tip.point).await?;
-                self.missing = self.missing.saturating_sub(missing - fetched.missing);
             }
         }
         Ok(())
@@ -174,13 +297,25 @@ impl<'a> Packs<'a> {
 
     /// Whether more than half of a pack has been purged.
     async fn is_sparse(&self, point: BackupPoint, pack: &Span) -> Result<bool, BackupError> {
-        let (mut after, mut bytes) = (pack.after, 0);
-        while pack.file.size >= SPARSE_BYTES_MIN && after < pack.until {
-            let list = self.cluster.chunks(Some(point), after, pack.until).await?;
+        Ok(pack.file.size >= SPARSE_BYTES_MIN
+            && self.measure(point, pack.after, pack.until).await?.1 < pack.file.size / 2)
+    }
+
+    /// The number and total length of the chunks that the cluster has in `(after, until]`.
+    async fn measure(
+        &self,
+        point: BackupPoint,
+        mut after: u64,
+        until: u64,
+    ) -> Result<(u64, u64), BackupError> {
+        let (mut chunks, mut bytes) = (0, 0);
+        while after < until {
+            let list = self.cluster.chunks(Some(point), after, until).await?;
+            chunks += list.chunks.len() as u64;
             bytes += list.chunks.iter().map(|chunk| u64::from(chunk.length)).sum::<u64>();
             after = list.next;
         }
-        Ok(pack.file.size >= SPARSE_BYTES_MIN && bytes < pack.file.size / 2)
+        Ok((chunks, bytes))
     }
 }
 

@@ -18,7 +18,9 @@ use tempfile::TempDir;
 use crate::catalog::{Catalog, changes_name, pack_name, state_name};
 use crate::cluster::merge_chunk_lists;
 use crate::file::{Content, WriteContext};
-use crate::{Backup, BackupError, Destination, Record, Until, sets};
+use crate::inventory::Inventory;
+use crate::status::Status;
+use crate::{Backup, BackupError, Destination, Record, Target, Until, sets};
 
 struct Fixture {
     dir: TempDir,
@@ -77,8 +79,8 @@ impl Fixture {
 
     /// Restores, and returns the Raft index at the end of each file read.
     async fn restore(&self, until: Until) -> Result<Vec<u64>, BackupError> {
-        let backup = self.open().await;
-        let (mut records, mut reached) = (backup.records(until, &self.key).await?, Vec::new());
+        let (mut backup, mut reached) = (self.open().await, Vec::new());
+        let mut records = backup.select(&self.key, Target { until, set: None }).await?;
         while let Some(record) = records.next().await? {
             if let Record::Verified(point) = record {
                 reached.push(point.index);
@@ -88,7 +90,13 @@ impl Fixture {
     }
 
     async fn catalog(&self) -> Catalog {
-        Catalog::list(&self.author.destination).await.unwrap()
+        Catalog::new(self.author.destination.list().await.unwrap(), Status::default())
+    }
+
+    async fn expire(&self, keep: Duration, with_chunks: bool) -> Result<bool, BackupError> {
+        let inventory = Inventory::new(self.author.clone());
+        inventory.claim().await?;
+        sets::expire(&inventory, &self.catalog().await, keep, with_chunks).await
     }
 }
 
@@ -120,8 +128,8 @@ async fn truncated_or_altered_file_is_rejected() {
 async fn wrong_key_forgery_and_rename_are_rejected() {
     let fixture = Fixture::new();
     let file = fixture.write(state_name(1, 5), Content::State, 5).await;
-    let (backup, other) = (fixture.open().await, BackupKey::generate());
-    let error = backup.records(Until::End, &other).await.err().unwrap();
+    let (mut backup, other) = (fixture.open().await, BackupKey::generate());
+    let error = backup.select(&other, Target { until: Until::End, set: None }).await.err().unwrap();
     assert!(error.to_string().contains(&fixture.key.recipient().to_string()), "{error}");
 
     // The forger knows the public key and the cluster's ID.
@@ -147,10 +155,13 @@ async fn restore_stops_at_target_or_gap() {
     assert_eq!(fixture.restore(at(20)).await.unwrap(), [10, 20]);
     assert!(matches!(fixture.restore(at(9)).await, Err(BackupError::NotFound(_))));
     assert!(matches!(fixture.restore(Until::Chunks).await, Err(BackupError::NotFound(_))));
-    for range in [(0, 15), (15, 35), (45, 50)] {
+    for range in [(0, 15), (15, 35)] {
         fixture.write(pack_name(10_000, range, 1, 0), Content::Chunks, 50).await;
     }
     assert_eq!(fixture.restore(Until::Chunks).await.unwrap(), [10, 20, 30]);
+    // A gap in the packs costs its own chunks, and no later change.
+    fixture.write(pack_name(10_000, (45, 50), 1, 0), Content::Chunks, 50).await;
+    assert_eq!(fixture.restore(Until::Chunks).await.unwrap(), [10, 20, 30, 40, 50]);
 
     fs::remove_file(&files[3]).unwrap();
     let error = fixture.restore(Until::End).await.unwrap_err();
@@ -176,20 +187,20 @@ async fn set_expires_only_after_intact_successor() {
     let foreign = fixture.dir.path().join(format!("metadata/{first}/notes.txt"));
     fs::write(&foreign, "mine").unwrap();
     let remaining = async || fixture.catalog().await.sets.into_keys().collect::<Vec<_>>();
-    sets::expire(&fixture.author, keep, false).await.unwrap();
+    fixture.expire(keep, false).await.unwrap();
     assert_eq!(remaining().await, [first, third]);
 
     let state = fixture.write(state_name(second, 5), Content::State, 5).await;
     let intact = fs::read(&state).unwrap();
     fs::write(&state, &intact[..intact.len() - 1]).unwrap();
-    sets::expire(&fixture.author, keep, false).await.unwrap_err();
+    fixture.expire(keep, false).await.unwrap_err();
     assert_eq!(remaining().await, [first, second, third]);
 
     fs::write(&state, intact).unwrap();
     fixture.write(pack_name(first, (0, 2), first, 0), Content::Chunks, 2).await;
-    sets::expire(&fixture.author, keep, true).await.unwrap();
+    fixture.expire(keep, true).await.unwrap();
     assert_eq!(remaining().await, [first, second, third], "only the first has its chunks");
-    sets::expire(&fixture.author, keep, false).await.unwrap();
+    fixture.expire(keep, false).await.unwrap();
     assert_eq!(remaining().await, [second, third]);
     assert!(foreign.exists());
 }

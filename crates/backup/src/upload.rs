@@ -1,19 +1,15 @@
 //! Restores a backup's chunks to the storage nodes of a recovered cluster. The cluster's feed selects the chunks, so
 //! purged ones are skipped. Idempotent.
 
-use std::collections::BTreeSet;
-
-use bytes::Bytes;
 use coffer_crypto::backup::BackupKey;
-use coffer_model::chunk::SealedChunk;
-use coffer_model::id::ChunkId;
 use coffer_proto::{CHUNK_BYTES_PER_CALL, CHUNKS_PER_CALL};
 
 use crate::catalog::Span;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Source};
 use crate::error::BackupError;
-use crate::nodes::{BATCH, Nodes, id_of};
+use crate::nodes::{BATCH, ChunkStore, id_of};
 use crate::read::Backup;
+use crate::wanted::Wanted;
 
 /// Statistics of a chunk restore.
 #[derive(Clone, Copy, Debug, Default)]
@@ -30,9 +26,17 @@ pub async fn restore_chunks(
     key: &BackupKey,
     cluster: &Cluster,
 ) -> Result<Uploaded, BackupError> {
+    restore_to(backup, key, cluster).await
+}
+
+pub(crate) async fn restore_to(
+    backup: &Backup,
+    key: &BackupKey,
+    cluster: &impl Source,
+) -> Result<Uploaded, BackupError> {
     let mut packs: Vec<&Span> = backup.catalog.series.values().flatten().collect();
     packs.sort_by_key(|pack| std::cmp::Reverse(pack.written_ms));
-    if packs.is_empty() {
+    if backup.catalog.series.is_empty() {
         return Err(BackupError::NotFound(
             "the backup has no chunks; it was made without --chunks".to_owned(),
         ));
@@ -41,16 +45,14 @@ pub async fn restore_chunks(
     let (mut uploaded, mut after, mut wrong_key) = (Uploaded::default(), 0, None);
     while after < u64::MAX {
         let list = cluster.chunks(None, after, u64::MAX).await?;
-        let mut wanted = list.chunks.iter().map(id_of).collect::<Result<BTreeSet<_>, _>>()?;
+        let rows = list.chunks.iter().map(|row| id_of(row).map(|chunk| (row.position, chunk)));
+        let mut wanted = Wanted::new(rows.collect::<Result<_, _>>()?);
         for pack in &packs {
-            let covered =
-                &list.chunks[list.chunks.partition_point(|it| it.position <= pack.after)..];
-            let mut covered = covered.iter().take_while(|it| it.position <= pack.until);
-            if !covered.any(|it| id_of(it).is_ok_and(|id| wanted.contains(&id))) {
+            if !wanted.may_be_in(pack) {
                 continue;
             }
             // Get a fresh grant per pack, so that it cannot expire during a long restore.
-            let mut nodes = Nodes::of(cluster, &cluster.chunks(None, 0, 0).await?)?;
+            let mut nodes = cluster.nodes(&cluster.chunks(None, 0, 0).await?)?;
             match upload(backup, key, pack, &mut wanted, &mut nodes, &mut uploaded).await {
                 Err(error @ BackupError::WrongKey { .. }) => wrong_key = Some(error),
                 // Skip the unreadable pack: another one may have the same chunks.
@@ -64,12 +66,12 @@ pub async fn restore_chunks(
                 uploaded => uploaded?,
             }
         }
-        if let Some(error) = wrong_key.take().filter(|_| !wanted.is_empty()) {
+        if let Some(error) = wrong_key.take().filter(|_| !wanted.chunks.is_empty()) {
             return Err(error);
         }
         // The remaining chunks may have been written after the backup: look for them on the nodes.
-        let mut nodes = Nodes::of(cluster, &cluster.chunks(None, 0, 0).await?)?;
-        for batch in Vec::from_iter(wanted).chunks(BATCH) {
+        let mut nodes = cluster.nodes(&cluster.chunks(None, 0, 0).await?)?;
+        for batch in Vec::from_iter(wanted.chunks).chunks(BATCH) {
             uploaded.lost += (batch.len() - nodes.fetch(batch).await?.len()) as u64;
         }
         tracing::info!(chunks = uploaded.chunks, bytes = uploaded.bytes, "restored so far");
@@ -83,24 +85,19 @@ async fn upload(
     backup: &Backup,
     key: &BackupKey,
     pack: &Span,
-    wanted: &mut BTreeSet<ChunkId>,
-    nodes: &mut Nodes,
+    wanted: &mut Wanted,
+    nodes: &mut impl ChunkStore,
     uploaded: &mut Uploaded,
 ) -> Result<(), BackupError> {
-    let mut reader = backup.reader(&pack.file, Some(key)).await?;
+    let mut reader = backup.inspector.reader(&pack.file, key).await?;
     let (mut batch, mut bytes) = (Vec::new(), 0);
     loop {
-        let record = reader.next().await;
-        let chunk = record
-            .as_ref()
-            .ok()
-            .and_then(Option::as_ref)
-            .and_then(|it| SealedChunk::hash(Bytes::copy_from_slice(it)).ok());
-        if let Some(chunk) = chunk.filter(|chunk| wanted.remove(&chunk.id())) {
-            bytes += chunk.bytes().len();
-            batch.push(chunk);
-        }
-        let is_last = !matches!(record, Ok(Some(_)));
+        let next = wanted.next_in(&mut reader).await;
+        let is_last = !matches!(next, Ok(Some(_)));
+        let read = next.map(|chunk| {
+            bytes += chunk.as_ref().map_or(0, |chunk| chunk.bytes().len());
+            batch.extend(chunk);
+        });
         if is_last || bytes >= CHUNK_BYTES_PER_CALL || batch.len() == CHUNKS_PER_CALL {
             nodes.store(&batch).await?;
             (uploaded.chunks, uploaded.bytes) =
@@ -108,7 +105,7 @@ async fn upload(
             (batch, bytes) = (Vec::new(), 0);
         }
         if is_last {
-            return record.map(drop);
+            return read;
         }
     }
 }

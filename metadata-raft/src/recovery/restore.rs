@@ -12,7 +12,7 @@ use coffer_model::backup::BackupPoint;
 use coffer_model::descriptor::{Descriptor, Member};
 use coffer_model::encoding::{Malformed, decode, encode};
 use coffer_model::id::{ClusterId, MemberId};
-use coffer_model::log::{LogBody, LogEntry, SystemOp};
+use coffer_model::log::{ChunkRow, LogBody, LogEntry, SystemOp};
 use coffer_model::recovery::{Recovery, restore_code};
 use coffer_model::signing::Signer as _;
 use coffer_model::time::LogTime;
@@ -198,6 +198,17 @@ impl Replay {
     /// Summarises the state replayed so far.
     pub fn summary(&self) -> Result<Summary, RestoreError> {
         Ok(summary(&self.store)?)
+    }
+
+    /// Up to `limit` rows of the replayed state's feed above the position `after`.
+    pub fn feed(&self, after: u64, limit: usize) -> Result<Vec<(u64, ChunkRow)>, RestoreError> {
+        Ok(query::feed_rows(&View::of(&self.store), after, u64::MAX, limit)?)
+    }
+
+    /// The latest descriptor in the replayed state.
+    pub fn descriptor(&self) -> Result<Descriptor, RestoreError> {
+        let descriptor = latest_descriptor(&*self.store)?;
+        descriptor.ok_or_else(|| RestoreError::Invalid("it has no descriptor".to_owned()))
     }
 }
 

@@ -1,8 +1,10 @@
 //! `coffer backup`: writes a backup. Its subcommands, and `coffer member restore`, read one.
 
-mod key;
+pub(crate) mod key;
+pub(crate) mod plan;
 pub(crate) mod restore;
-mod source;
+mod secrets;
+pub(crate) mod source;
 mod verify;
 
 use std::net::SocketAddr;
@@ -12,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
-use coffer_backup::{BackupStats, Cluster, Destination, Job, Options, ROLE};
+use coffer_backup::{BackupError, BackupStats, Cluster, Destination, Job, Options, ROLE};
 use coffer_client::ClientError;
 use coffer_service::config::units;
 use coffer_service::observe::metrics::Metrics;
@@ -82,8 +84,9 @@ enum BackupCommand {
     },
     /// Read a whole backup, and show which times it can restore
     ///
-    /// Exits with 10 if a file is damaged or missing. With --key, also rebuilds the latest state in a temporary
-    /// directory. No cluster is contacted.
+    /// With --key, also rebuilds the latest state in a temporary directory, reads every chunk that it needs, and prints
+    /// the restore plan. With --dir, also checks the kept secrets, which completes a rehearsal. No cluster is contacted.
+    /// Exits with 10 if anything is damaged or missing.
     Verify(verify::VerifyArgs),
     /// Copy the chunks of a backup to the storage nodes
     ///
@@ -152,8 +155,9 @@ impl BackupArgs {
         let shutdown = Shutdown::new();
         shutdown.listen_for_signals().context("cannot listen for signals")?;
         shutdown.ignore_sighup().context("cannot listen for signals")?;
+        let mut job = None;
         let following = async {
-            let job = self.job(&shutdown).await?;
+            let job = job.insert(self.job(&shutdown).await?);
             let metrics = Metrics::new(ROLE, [], [])?;
             let health = Health::new().await.with_metrics(Arc::clone(&metrics));
             if let Some(address) = self.health_listen {
@@ -164,18 +168,38 @@ impl BackupArgs {
             }
             match job.follow(&metrics, &health).await? {}
         };
-        tokio::select! {
+        let followed = tokio::select! {
             biased;
             () = shutdown.cancelled() => Ok(()),
             failed = following => failed,
+        };
+        if let Some(job) = job {
+            job.release().await;
         }
+        followed
     }
 
     async fn once(&self, console: &Console) -> Result<()> {
-        let copied =
-            interruptible(async |shutdown| Ok(self.job(shutdown).await?.run_once().await?)).await?;
-        let BackupStats { point, is_new_set, metadata_bytes, chunks, chunk_bytes, missing_chunks } =
-            copied;
+        let mut job = None;
+        let run = async |shutdown: &Shutdown| {
+            Ok(job.insert(self.job(shutdown).await?).run_once().await?)
+        };
+        let stats = interruptible(run).await;
+        if let Some(job) = job {
+            job.release().await;
+        }
+        let stats = stats?;
+        let BackupStats {
+            point,
+            is_new_set,
+            metadata_bytes,
+            chunks,
+            chunk_bytes,
+            missing_chunks,
+            ..
+        } = stats;
+        let texts =
+            |problems: &[BackupError]| Vec::from_iter(problems.iter().map(ToString::to_string));
         let mut text = format!(
             "backed up revision {} of {}: wrote {} of metadata",
             point.revision,
@@ -193,14 +217,21 @@ impl BackupArgs {
             "chunks": chunks,
             "chunk_bytes": chunk_bytes,
             "missing_chunks": missing_chunks,
+            "repaired": texts(&stats.repaired_problems),
+            "problems": texts(&stats.problems),
         });
         console.show(&value, &text);
+        for problem in &stats.repaired_problems {
+            output::remark(&format!("repaired: {problem}"));
+        }
+        for problem in &stats.problems {
+            output::remark(&format!("warning: cannot repair: {problem}"));
+        }
         if missing_chunks > 0 {
             output::remark(&format!(
                 "the backup lacks {missing_chunks} chunks that no storage node has; run `coffer doctor`"
             ));
-            return Err(Partial.into());
         }
-        Ok(())
+        if missing_chunks > 0 || stats.has_new_problem { Err(Partial.into()) } else { Ok(()) }
     }
 }

@@ -151,6 +151,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         &[
             "coffer backup key backup.key",
             "coffer backup /mnt/backup --to coffer-backup-1-5f0c… --config metadata/config.toml --chunks",
+            "coffer backup verify /mnt/backup --key backup.key --dir coffer-cluster",
         ],
     ),
     #[cfg(feature = "server")]

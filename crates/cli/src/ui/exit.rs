@@ -23,7 +23,7 @@ const CONFIGURATION: u8 = 17;
 /// A volume or key directory is in use, damaged or belongs to another process.
 const VOLUME: u8 = 18;
 /// A server response failed verification.
-const UNVERIFIED: u8 = 10;
+pub(crate) const UNVERIFIED: u8 = 10;
 
 /// Whether the command has reported a failed verification. Its exit code takes priority, since it may have caused the
 /// other failures.
@@ -110,6 +110,12 @@ pub(crate) fn code_of(error: &anyhow::Error) -> u8 {
 #[derive(Debug, thiserror::Error)]
 #[error("some items were not processed; they are listed above")]
 pub(crate) struct Partial;
+
+/// A problem that `coffer backup verify` found.
+#[cfg(feature = "server")]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct UnusableBackup(pub(crate) String);
 
 /// Some items failed verification; each has already been reported.
 #[derive(Debug, thiserror::Error)]

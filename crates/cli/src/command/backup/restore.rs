@@ -4,7 +4,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Result;
-use coffer_backup::{Backup, Cluster, Destination, Until, Uploaded, restore_chunks};
+use coffer_backup::{
+    Backup, Cluster, Depth, Destination, RestorePlan, Target, Until, Uploaded, restore_chunks,
+};
 use coffer_client::Moment;
 use coffer_login::BackupSecret;
 use coffer_metadata_raft::{Config, Restore, RestoredMember, restore_volume};
@@ -14,6 +16,7 @@ use jiff::Zoned;
 use serde_json::json;
 use tokio::task::block_in_place;
 
+use super::plan::plan_text;
 use super::{AccessArgs, interruptible, key, member_config, source};
 use crate::context::Console;
 use crate::provision::machines::address;
@@ -33,16 +36,19 @@ pub(crate) struct RestoreArgs {
     /// The secret key file from `coffer backup key`
     #[arg(long, value_name = "FILE", requires = "from")]
     key: Option<PathBuf>,
-    /// Stop at a time, such as `3h` (ago) or `2026-12-01 14:00`, or at `chunks`: the latest state whose chunks are
-    /// in the backup
+    /// Stop at a time, such as `3h` (ago) or `2026-12-01 14:00`, or at `chunks`: the latest state that the copy
+    /// of the chunks has reached
     #[arg(long, value_name = "TIME", requires = "from", value_parser = until)]
     until: Option<Until>,
+    /// Restore this set, as far as it can be read; `coffer backup verify` lists the sets
+    #[arg(long, value_name = "ID", requires = "from")]
+    set: Option<u64>,
     /// The address at which other servers reach the member [default: from its configuration]
     #[arg(long, value_name = "HOST:PORT", value_parser = address)]
     address: Option<String>,
 }
 
-fn until(text: &str) -> Result<Until, String> {
+pub(crate) fn until(text: &str) -> Result<Until, String> {
     if text.trim().eq_ignore_ascii_case("chunks") {
         return Ok(Until::Chunks);
     }
@@ -55,11 +61,13 @@ fn until(text: &str) -> Result<Until, String> {
 impl RestoreArgs {
     pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let config = member_config(self.config.as_deref())?;
-        let RestoredMember { member, code, summary } = match (&self.from, &self.key) {
+        let (RestoredMember { member, code, summary, .. }, plan) = match (&self.from, &self.key) {
             (Some(from), Some(key)) => {
-                interruptible(async |_| self.restore(config, from, key).await).await?
+                let (restored, plan) =
+                    interruptible(async |_| self.restore(config, from, key).await).await?;
+                (restored, Some(plan))
             }
-            _ => block_in_place(|| restore_volume(&config, self.address.clone()))?,
+            _ => (block_in_place(|| restore_volume(&config, self.address.clone()))?, None),
         };
         let value = json!({
             "code": code,
@@ -71,6 +79,7 @@ impl RestoreArgs {
             "inodes": summary.inodes,
             "charged_bytes": summary.bytes,
             "retention_ms": summary.retention_ms,
+            "plan": plan,
         });
         let text = format!(
             "restored revision {} of {}: {} files and directories, {} in all versions\n\
@@ -90,22 +99,26 @@ impl RestoreArgs {
         config: Config,
         from: &str,
         key: &std::path::Path,
-    ) -> Result<RestoredMember> {
+    ) -> Result<(RestoredMember, RestorePlan)> {
         let (key, secret) = (key::read(key)?, Arc::new(BackupSecret::read(&config.opaque_setup)?));
-        let backup = Backup::open(Destination::open(from, false)?, Some(secret)).await?;
-        let mut records = backup.records(self.until.unwrap_or(Until::End), &key).await?;
-        let time = if let Some(Until::Time(time)) = self.until { Some(time) } else { None };
+        let mut backup = Backup::open(Destination::open(from, false)?, Some(secret)).await?;
+        let target = Target { until: self.until.unwrap_or(Until::End), set: self.set };
+        let selection = backup.select(&key, target).await.map_err(source::with_advice)?;
+        let (cluster, time) = (selection.cluster, selection.stop_time());
         let mut restore =
-            block_in_place(|| Restore::begin(config, records.cluster, self.address.clone(), time))?;
-        source::replay(&mut records, &mut restore.replay).await?;
-        let restored = block_in_place(|| restore.finish())?;
-        if (1..restored.summary.point.feed).contains(&records.chunks_until) {
+            block_in_place(|| Restore::begin(config, cluster, self.address.clone(), time))?;
+        // Without `--until chunks`, the storage nodes usually have the chunks, and reading them all would only delay the restore.
+        let depth = if target.until == Until::Chunks { Depth::Whole } else { Depth::Ends };
+        let plan = source::replay(selection, &mut restore.replay, depth).await?;
+        if !output::is_json() {
+            output::remark(&plan_text(&plan));
+        }
+        if !plan.losses.is_empty() {
             output::remark(
-                "warning: the backup lacks the chunks of the latest changes. If the storage nodes are lost too, \
-                 restore to a new volume with --until chunks",
+                "warning: this restore gives up data; check its plan before you accept the member",
             );
         }
-        Ok(restored)
+        Ok((block_in_place(|| restore.finish())?, plan))
     }
 }
 

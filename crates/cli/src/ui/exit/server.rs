@@ -11,6 +11,9 @@ pub(super) fn code_of(error: &anyhow::Error) -> Option<u8> {
     if let Some(error) = error.downcast_ref() {
         return Some(backup_exit_code(error));
     }
+    if error.is::<super::UnusableBackup>() {
+        return Some(super::UNVERIFIED);
+    }
     match error.downcast_ref() {
         Some(RestoreError::Foreign { .. } | RestoreError::Invalid(_)) => {
             return Some(super::UNVERIFIED);
@@ -34,9 +37,12 @@ fn backup_exit_code(error: &BackupError) -> u8 {
         BackupError::Cluster(status) if status.code() == Code::PermissionDenied => 6,
         BackupError::WrongKey { .. } => 7,
         BackupError::Cluster(_) => 9,
-        BackupError::Damaged { .. } | BackupError::Foreign(_) | BackupError::Incomplete { .. } => {
-            super::UNVERIFIED
-        }
+        BackupError::Damaged { .. }
+        | BackupError::Foreign(_)
+        | BackupError::Incomplete { .. }
+        | BackupError::LostChunks { .. }
+        | BackupError::Overlap { .. } => super::UNVERIFIED,
+        BackupError::InUse(_) => super::VOLUME,
         BackupError::Destination(_) | BackupError::Newer(_) => 11,
         BackupError::Directory { .. } | BackupError::Storage { .. } => super::LOCAL,
     }
