@@ -1,5 +1,9 @@
 //! Unit tests of backup files and catalogues. End-to-end backup and restore tests are in `tests/chaos`.
 
+mod cluster;
+mod damage;
+mod destination;
+
 use std::fs;
 use std::sync::Arc;
 use std::time::Duration;

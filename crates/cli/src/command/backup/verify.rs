@@ -104,6 +104,10 @@ impl VerifyArgs {
         let report =
             Report { contents, rebuilt, are_secrets_valid, problems, duration: began.elapsed() };
         console.show(&report.to_json(), &report.to_text());
+        let mut file_problems = report.contents.problems.iter();
+        if let Some(newer) = file_problems.find(|it| matches!(it, BackupError::Newer(_))) {
+            return Err(newer.clone().into());
+        }
         let Some((last, earlier)) = report.problems.split_last() else { return Ok(()) };
         earlier.iter().for_each(|problem| output::report_as(UNVERIFIED, problem));
         Err(UnusableBackup(last.clone()).into())

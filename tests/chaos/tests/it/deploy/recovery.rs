@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
@@ -234,6 +235,8 @@ fn metadata_restore_loses_only_later_changes() {
     wait_for("the backup's port", || Ok(TcpStream::connect(&health).ok())).unwrap();
     let stored_until = || metric(&scrape(&health), "coffer_backup_metadata_timestamp_seconds");
     wait_for("the backup to catch up", || Ok((stored_until() > Some(now)).then_some(()))).unwrap();
+    let second_writer = format!("backup backup --to {} {CONFIG}", key.trim());
+    machines.fails(&second_writer, 18, "another backup process is writing");
     machines.kill(Some("backup"));
 
     // These changes will be lost. The nodes must keep the chunks that only the backup refers to.
@@ -471,6 +474,78 @@ fn mostly_purged_pack_is_rewritten() {
         verified["sets"][0]["with_chunks"].is_object(),
         "the first set keeps its pack: {verified}"
     );
+}
+
+/// The content and modification time of everything below `dir`, and of `dir` itself.
+fn snapshot_of(dir: &Path) -> BTreeMap<PathBuf, (Vec<u8>, SystemTime)> {
+    let (mut found, mut pending) = (BTreeMap::new(), vec![dir.to_owned()]);
+    while let Some(path) = pending.pop() {
+        let entries = fs::read_dir(&path).into_iter().flatten();
+        pending.extend(entries.map(|entry| entry.unwrap().path()));
+        let modified = fs::metadata(&path).unwrap().modified().unwrap();
+        found.insert(path.clone(), (fs::read(path).unwrap_or_default(), modified));
+    }
+    found
+}
+
+#[test]
+fn rehearsal_changes_nothing_and_needs_every_pack_and_secret() {
+    let mut machines = Machines::start_with_users();
+    let key = machines.ok("admin", "backup key backup.key");
+    for seed in 1..=2 {
+        machines.put("alice", &format!("/alice/{seed}"), seed, 100_000);
+        machines.ok("admin", &format!("backup backup --chunks --to {} {CONFIG}", key.trim()));
+    }
+    machines.kill(None);
+    let work = machines.work.path().to_owned();
+    let (backup, kept, temporary) = (work.join("backup"), work.join("kept"), work.join("tmp"));
+    fs::create_dir(&kept).unwrap();
+    fs::create_dir(&temporary).unwrap();
+    fs::rename(machines.dir().join("secret"), kept.join("secret")).unwrap();
+    machines.settings.push(("TMPDIR".to_owned(), temporary.display().to_string()));
+    machines.ok("admin", "cluster init --dir foreign --machine a=10.0.0.1 --machine b=10.0.0.2");
+
+    let rehearsal = "backup verify backup --key backup.key --dir kept";
+    let before = (snapshot_of(&backup), snapshot_of(&kept));
+    let report = machines.json("admin", rehearsal);
+    let (plan, chunks) = (&report["plan"], &report["plan"]["chunks"]);
+    assert_eq!(
+        [
+            &report["secrets_valid"],
+            &plan["losses"],
+            &chunks["needed_chunks"],
+            &chunks["missing_chunks"]
+        ],
+        [&json!(true), &json!([]), &json!(2), &json!(0)],
+        "{report}"
+    );
+    assert!(before == (snapshot_of(&backup), snapshot_of(&kept)));
+    assert_eq!(fs::read_dir(&temporary).unwrap().count(), 0);
+
+    for (name, problem) in [
+        ("opaque.setup", "login secret"),
+        ("ca.pem", "the CA is unusable"),
+        ("ca-key.pem", "the CA is unusable"),
+        ("identity", "the administrator key is unusable"),
+    ] {
+        let secret = kept.join("secret").join(name);
+        fs::rename(&secret, work.join("aside")).unwrap();
+        machines.fails(rehearsal, 10, problem);
+        fs::copy(work.join("foreign/secret").join(name), &secret).unwrap();
+        machines.fails(rehearsal, 10, problem);
+        fs::rename(work.join("aside"), &secret).unwrap();
+    }
+    // Without the status file, only the rebuilt state shows that the newest pack is missing.
+    fs::remove_file(backup.join("status")).unwrap();
+    let mut packs: Vec<_> = snapshot_of(&backup.join("chunks")).into_keys().collect();
+    packs.retain(|path| path.is_file());
+    assert_eq!(packs.len(), 2);
+    for pack in packs {
+        fs::rename(&pack, work.join("aside")).unwrap();
+        machines.fails(rehearsal, 10, "gives up  1 missing chunks");
+        fs::rename(work.join("aside"), &pack).unwrap();
+    }
+    machines.fails(rehearsal, 0, "the login secret, CA and administrator key match");
 }
 
 /// The fixture is a format 1 backup (snapshot, changes and a pack), with its key and the OPAQUE setup.
