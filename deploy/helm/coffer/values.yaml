@@ -403,6 +403,8 @@ restore:
   keySecret: ""
   # The time to restore, such as `2026-12-01 14:00Z`, or `chunks`. Empty: the latest.
   until: ""
+  # ID of the set to restore, from `coffer backup verify`. Empty: the newest that fits.
+  set: ""
   # Copy the backup's chunks to the storage nodes, after `coffer member accept`.
   chunks: false
 

@@ -66,6 +66,9 @@ spec:
             {{- with $restore.until }}
             - {{ printf "--until=%s" . | quote }}
             {{- end }}
+            {{- with $restore.set }}
+            - --set={{ int64 . }}
+            {{- end }}
             {{- end }}
             - --address={{ $pod }}.{{ $service }}.{{ .Release.Namespace }}.svc:{{ int .Values.ports.raft }}
             {{- else }}
