@@ -66,7 +66,8 @@ impl Cluster {
             match self.refresh().await {
                 Ok(()) => readiness.leader_answered(),
                 Err(error) => {
-                    tracing::debug!(%error, "cannot refresh the cluster view")
+                    tracing::debug!(%error, "cannot refresh the cluster view");
+                    shutdown.token().run_until_cancelled(self.find_restored_cluster()).await;
                 }
             }
             let pause = if self.view().is_ok() { REFRESH_EVERY } else { FIRST_REFRESH_EVERY };
@@ -75,6 +76,22 @@ impl Cluster {
                 () = tokio::time::sleep(pause) => {}
             }
         }
+    }
+
+    /// Continues with the members that have joined the restored one, if that does not respond.
+    async fn find_restored_cluster(&self) {
+        let Some(restored) = self.members.confined_to() else { return };
+        let known_chain = Arc::clone(&self.descriptor_chain.read());
+        if let Some(chain) = restored.find_acceptance(&self.id, &known_chain).await {
+            restored.set_accepted();
+            self.adopt(Arc::new(chain));
+        }
+    }
+
+    fn adopt(&self, chain: Arc<DescriptorChain>) {
+        tracing::info!(number = chain.descriptor.number, "descriptor updated");
+        self.members.follow(&chain.descriptor.members);
+        *self.descriptor_chain.write() = chain;
     }
 
     /// Fetches the descriptors, layouts and node status from the members.
@@ -97,11 +114,12 @@ impl Cluster {
         descriptor_chain.follow(&self.id, &records.successors).map_err(|error| damaged(&error))?;
         let descriptor_chain = Arc::new(descriptor_chain);
         let descriptor = &descriptor_chain.descriptor;
-        if descriptor.number > known_number {
-            tracing::info!(number = descriptor.number, "descriptor updated");
-            self.members.follow(&descriptor.members);
-            let mut known_chain = self.descriptor_chain.write();
-            *known_chain = Arc::clone(&descriptor_chain);
+        let accepted = self.members.confined_to().filter(|_| status.restored_member.is_none());
+        if let Some(restored) = accepted {
+            restored.set_accepted();
+        }
+        if descriptor.number > known_number || accepted.is_some() {
+            self.adopt(Arc::clone(&descriptor_chain));
         }
         let verify = |signed: &[u8]| descriptor_chain.verify_layout(signed, &self.id);
         let layout = verify(&records.layout).map_err(|error| damaged(&error))?;

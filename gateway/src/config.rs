@@ -23,8 +23,10 @@ pub struct Config {
     pub successors: Option<PathBuf>,
     /// `moved`: Metadata members whose address has changed, as `OLD=NEW` pairs of `host:port`.
     pub moved: Moved,
-    /// `restored_member`: Address of a restored metadata member that no known descriptor lists.
+    /// `restored_member`: Address of a restored metadata member that no known descriptor lists. No other member is used until it is accepted.
     pub restored_member: Option<String>,
+    /// `fallback_members`: Addresses of members that join `restored_member` later. Needed if the gateway starts while that one is down.
+    pub fallback_members: Vec<String>,
 
     /// `tls.ca`: Trusted CA certificates (PEM).
     ///
@@ -56,6 +58,7 @@ pub fn read_config(file: Option<&Path>) -> Result<Config, ConfigError> {
         successors: reader.optional_path("successors"),
         moved: Moved::read(reader),
         restored_member: reader.optional_host_port("restored_member"),
+        fallback_members: reader.list_of_host_ports("fallback_members"),
         tls: reader.table("tls", |tls| TlsFiles {
             ca: tls.path("ca"),
             certificate: tls.path("certificate"),

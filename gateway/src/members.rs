@@ -24,10 +24,12 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
 mod relay;
+mod restored;
 mod signed;
 
 pub(crate) use relay::{descriptor_from, peers};
 
+use self::restored::RestoredMember;
 use crate::authenticator::Authenticator;
 use crate::serve::Error;
 
@@ -47,7 +49,7 @@ pub(crate) struct Members {
     /// Address overrides for members that have moved.
     moved: Moved,
     /// A restored member that the descriptor may not list yet.
-    restored: Option<String>,
+    restored: Option<RestoredMember>,
     first: PreferredMember,
     authenticator: Arc<Authenticator>,
 }
@@ -110,16 +112,34 @@ impl Members {
         tls: &Arc<LiveTls>,
         moved: Moved,
         restored: Option<String>,
+        fallback_members: &[String],
         authenticator: Arc<Authenticator>,
     ) -> Result<Self, Error> {
-        let connections = RwLock::new(connect(members, restored.as_deref(), tls, &moved)?.into());
+        let restored = match restored {
+            Some(address) => {
+                tracing::info!(
+                    restored_member = address,
+                    "this gateway serves only the cluster that continues from the restored member"
+                );
+                let others = members.iter().map(|member| &member.address).chain(fallback_members);
+                let others = others.map(|address| channel_to(address, tls, &moved));
+                Some(RestoredMember::new(address, others.collect::<Result<_, _>>()?))
+            }
+            None => None,
+        };
+        let connections = RwLock::new(connect(members, restored.as_ref(), tls, &moved)?.into());
         let (tls, first) = (Arc::clone(tls), PreferredMember::default());
         Ok(Self { connections, tls, moved, restored, first, authenticator })
     }
 
+    /// The restored member, while it is the only one to which calls are forwarded.
+    pub(crate) fn confined_to(&self) -> Option<&RestoredMember> {
+        self.restored.as_ref().filter(|restored| !restored.is_accepted())
+    }
+
     /// Connects to the members of a new descriptor.
     pub(crate) fn follow(&self, members: &[Member]) {
-        match connect(members, self.restored.as_deref(), &self.tls, &self.moved) {
+        match connect(members, self.restored.as_ref(), &self.tls, &self.moved) {
             Ok(connections) => {
                 *self.connections.write() = connections.into();
                 self.first.clear_leader();
@@ -225,27 +245,33 @@ impl Members {
     }
 }
 
+fn channel_to(address: &str, tls: &Arc<LiveTls>, moved: &Moved) -> Result<Channel, ChannelError> {
+    let options =
+        ChannelOptions { request_timeout: Some(CALL_TIMEOUT), ..ChannelOptions::standard() };
+    connect_lazy(moved.present(address), host_of(address), tls, &options)
+}
+
 fn connect(
     members: &[Member],
-    restored: Option<&str>,
+    restored: Option<&RestoredMember>,
     tls: &Arc<LiveTls>,
     moved: &Moved,
 ) -> Result<Vec<MemberConnection>, ChannelError> {
     let connection = |(id, address): (Option<MemberId>, &str)| {
-        let options =
-            ChannelOptions { request_timeout: Some(CALL_TIMEOUT), ..ChannelOptions::standard() };
-        let (current_address, host) = (moved.present(address), host_of(address));
-        let connect = || connect_lazy(current_address, host, tls, &options);
         Ok(MemberConnection {
             id,
             address: address.to_owned(),
-            channel: connect()?,
-            streams: connect()?,
+            channel: channel_to(address, tls, moved)?,
+            streams: channel_to(address, tls, moved)?,
         })
     };
-    let unlisted =
-        restored.filter(|address| members.iter().all(|member| member.address != *address));
-    let listed = members.iter().map(|member| (Some(member.id), member.address.as_str()));
+    let unlisted = restored
+        .map(|restored| restored.address.as_str())
+        .filter(|address| members.iter().all(|member| member.address != *address));
+    let listed = members
+        .iter()
+        .filter(|member| restored.is_none_or(|it| it.is_accepted() || it.address == member.address))
+        .map(|member| (Some(member.id), member.address.as_str()));
     listed.chain(unlisted.map(|address| (None, address))).map(connection).collect()
 }
 

@@ -166,6 +166,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
         &tls,
         config.moved,
         config.restored_member,
+        &config.fallback_members,
         Arc::clone(&authenticator),
     )?);
     let cluster = Arc::new(Cluster::new(cluster_id, descriptor, Arc::clone(&members), &tls));

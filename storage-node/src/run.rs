@@ -208,11 +208,10 @@ async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<bool, Error
         },
         key: identity.public_key(),
         token: token.as_ref(),
-        members: latest
-            .members
-            .iter()
-            .map(|it| it.address.clone())
-            .chain(config.restored_member.clone())
+        // The restored member comes first: the listed ones are lost, or belong to the cluster that it replaces.
+        members: (config.restored_member.iter())
+            .chain(latest.members.iter().map(|it| &it.address))
+            .cloned()
             .collect(),
     };
     let joining = coffer_join::join(params, first, shutdown);
