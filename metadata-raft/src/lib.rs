@@ -21,6 +21,7 @@ pub use crate::cluster::group::{GroupError, ROLE, known_descriptor, member_id};
 pub use crate::storage::store::StoreError;
 pub use config::{Config, DetectionConfig, LogLimits, Timing, read_config};
 pub use member::{MemberError, run};
+pub use recovery::previous::running_members;
 pub use recovery::restore::{
     Replay, Restore, RestoreError, RestoredMember, Summary, restore_volume,
 };

@@ -18,8 +18,10 @@ use std::time::{Duration, Instant};
 
 use coffer_join::token::JoinToken;
 use coffer_join::{JoinError, JoinParams, Newcomer};
+use coffer_model::descriptor::Descriptor;
 use coffer_model::encoding::encode;
 use coffer_model::id::MemberId;
+use coffer_model::recovery::Recovery;
 use coffer_model::signing::Signer;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
 use coffer_service::grpc::server::{GrpcServer, ServerLimits, ServerStats};
@@ -110,12 +112,10 @@ pub(crate) async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<
         newcomer: Newcomer::Member { id: member_id(&identity), replaces },
         key: identity.public_key(),
         token: token.as_ref(),
-        members: records
-            .descriptor
-            .members
-            .iter()
-            .map(|it| it.address.clone())
-            .chain(config.restored_member.clone())
+        // The restored member comes first: the listed ones are lost, or belong to the cluster that it replaces.
+        members: (config.restored_member.iter())
+            .chain(records.descriptor.members.iter().map(|it| &it.address))
+            .cloned()
             .collect(),
     };
     let joining = coffer_join::join(params, records.first, shutdown);
@@ -171,6 +171,7 @@ pub(crate) struct Running {
     timing: Timing,
     me: MemberId,
     removed: CancellationToken,
+    descriptor_at_start: Arc<Descriptor>,
     /// Background tasks. They keep running during graceful shutdown.
     tasks: Shutdown,
     proposer: Proposer,
@@ -238,7 +239,7 @@ impl Running {
             });
         }
 
-        let removed = CancellationToken::new();
+        let (removed, descriptor_at_start) = (CancellationToken::new(), opened.group.descriptor());
         tasks.spawn("certificates", Arc::clone(tls).watch(RELOAD_EVERY, tasks.token()));
         parts.spawn_maintenance(&tasks);
         if !is_simulated() {
@@ -262,6 +263,7 @@ impl Running {
             timing: config.timing,
             me: group.me,
             removed,
+            descriptor_at_start,
             tasks,
             proposer,
             stop_serving,
@@ -277,7 +279,7 @@ impl Running {
         let result = tokio::select! {
             () = shutdown.cancelled() => Ok(()),
             () = self.store.poison().poisoned() => Err(self.poisoned()),
-            () = self.removed.cancelled() => Err(MemberError::Dismissed { member: self.me }),
+            () = self.removed.cancelled() => Err(self.removal()),
             () = self.prober.outnumbered() => Err(MemberError::OtherLog { member: self.me }),
             () = self.tasks.cancelled() => {
                 let cause = self.tasks.cause().map(|cause| cause.to_string());
@@ -320,6 +322,15 @@ impl Running {
     pub(crate) async fn crash(self) {
         self.server.abort();
         let _ = self.stop(false).await;
+    }
+
+    fn removal(&self) -> MemberError {
+        match Recovery::between(&self.descriptor_at_start, &self.context.group.descriptor()) {
+            Some(recovery) => {
+                MemberError::Superseded { member: self.me, revision: recovery.common }
+            }
+            None => MemberError::Dismissed { member: self.me },
+        }
     }
 
     fn poisoned(&self) -> MemberError {

@@ -56,6 +56,16 @@ impl Recovery {
         Self::of_nonce(&later.nonce).filter(|_| later.nonce != earlier.nonce)
     }
 
+    /// This recovery, for a state that does not know of `earlier`. Clients and nodes that followed that one share only
+    /// its common prefix with the state.
+    pub fn limited_by(self, earlier: &Self) -> Self {
+        Self {
+            common: self.common.min(earlier.common),
+            time_s: self.time_s.min(earlier.time_s),
+            ..self
+        }
+    }
+
     pub const fn time_ms(&self) -> u64 {
         self.time_s.saturating_mul(1000)
     }

@@ -46,6 +46,7 @@ use crate::raft::network::{HigherVoteSender, Network};
 use crate::raft::proposer::{Batcher, Proposer};
 use crate::raft::read_index::Reads;
 use crate::raft::voting::Voting;
+use crate::recovery::acceptance::Acceptance;
 use crate::recovery::previous::PreviousMembers;
 use crate::rpc::acts;
 use crate::rpc::admin::Admin;
@@ -357,6 +358,9 @@ impl Components {
         let previous =
             PreviousMembers::new(context.clone(), reads.clone(), tls, config.moved.clone());
         tasks.spawn("previous members", previous.watch(tasks.token()));
+        let acceptance =
+            Acceptance::audit(config.data_dir.clone(), self.observer.audit(), tasks.token());
+        tasks.spawn("accepted recovery", acceptance);
         let outbox = self.observer.outbox();
         tasks.spawn("audit events", deliver(outbox, events(), context.clone(), tasks.token()));
         tasks.spawn("detection records", exchange(detection(), context.clone(), tasks.token()));

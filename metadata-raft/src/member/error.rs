@@ -69,6 +69,12 @@ pub enum MemberError {
     #[error("member {member} was removed from the cluster, and its volume cannot rejoin")]
     Dismissed { member: MemberId },
     #[error(
+        "member {member} has stopped because administrators accepted a restore of this cluster at revision \
+         {revision}. Keep this volume: it is intact, and may hold later changes. If the restore was a mistake or a \
+         test, stop the restored servers and start this member again"
+    )]
+    Superseded { member: MemberId, revision: u64 },
+    #[error(
         "the log of member {member} has diverged from the majority's: a volume was restored from an old copy, \
          or the cluster was bootstrapped again. If the majority is correct, give this member an empty volume \
          (`coffer member replace`); otherwise stop the other members first. Nothing was changed"

@@ -17,10 +17,11 @@ use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
 use coffer_service::grpc::call::catch_decode_panic;
 use coffer_service::grpc::channel::{ChannelOptions, ChannelPool, host_of};
 use coffer_service::grpc::moved::Moved;
-use coffer_service::tls::LiveTls;
+use coffer_service::tls::{ClientAuth, LiveTls, TlsError};
 use futures_util::future::join_all;
 use tokio_util::sync::CancellationToken;
 
+use crate::config::Config;
 use crate::context::MemberContext;
 use crate::raft::read_index::Reads;
 use crate::storage::store::View;
@@ -39,7 +40,7 @@ pub(super) fn channels(tls: &Arc<LiveTls>) -> ChannelPool {
 }
 
 /// The descriptors after `known_number`, from whichever member is at an address.
-pub(super) async fn descriptors_at(
+async fn descriptors_at(
     channels: &ChannelPool,
     moved: &Moved,
     address: &str,
@@ -54,6 +55,27 @@ pub(super) async fn descriptors_at(
             .into_inner()
             .successors,
     )
+}
+
+/// The addresses at which a member responds.
+pub(super) async fn running_at<'a>(
+    channels: &ChannelPool,
+    moved: &Moved,
+    addresses: impl Iterator<Item = &'a String>,
+) -> Vec<String> {
+    let probes = addresses.map(|address| async move {
+        descriptors_at(channels, moved, address, 0).await.map(|_| address.clone())
+    });
+    join_all(probes).await.into_iter().flatten().collect()
+}
+
+/// The addresses at which a member responds to the certificate of `config`.
+pub async fn running_members(
+    config: &Config,
+    addresses: &[String],
+) -> Result<Vec<String>, TlsError> {
+    let tls = LiveTls::load(config.tls.clone(), ClientAuth::Required)?;
+    Ok(running_at(&channels(&tls), &config.moved, addresses.iter()).await)
 }
 
 pub(crate) struct PreviousMembers {

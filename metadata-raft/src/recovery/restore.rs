@@ -31,6 +31,9 @@ use crate::storage::snapshot::{Header, PIECE_BYTES, Receiving, SnapshotError};
 use crate::storage::store::{Meta, Store, StoreError, Sync, View};
 use crate::storage::types::Entry;
 
+/// Holds the store of an earlier restore while a later one takes its place.
+const REPLACED_DIR: &str = "raft.replaced";
+
 /// Why a restore failed. The volume's store is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
@@ -109,6 +112,9 @@ pub struct RestoredMember {
     pub member: Member,
     /// The restore code for `coffer member accept`.
     pub code: String,
+    pub recovery: Recovery,
+    /// The latest descriptor in the restored state.
+    pub descriptor: Descriptor,
     pub summary: Summary,
 }
 
@@ -232,7 +238,8 @@ fn summary(store: &Arc<Store>) -> Result<Summary, TableError> {
     })
 }
 
-/// A restore in progress onto an empty volume. Dropping it removes what was written.
+/// A restore in progress onto a volume that is empty, or holds a restored backup that was never accepted. Dropping it
+/// removes what was written.
 pub struct Restore {
     /// Receives the backup's records.
     pub replay: Replay,
@@ -271,7 +278,7 @@ impl Restore {
         let address =
             address.or_else(|| configured_address(&config)).ok_or(RestoreError::Address)?;
         let identity = ProcessIdentity::load_or_create(&config.data_dir, ROLE, None)?;
-        if identity.cluster().is_some() || Store::exists(&config.store_dir()) {
+        if !is_unused(&config, &cluster, &identity)? {
             return Err(RestoreError::NotEmpty(config.data_dir));
         }
         let path = config.data_dir.join("raft.restoring");
@@ -285,12 +292,7 @@ impl Restore {
     pub fn finish(self) -> Result<RestoredMember, RestoreError> {
         let Self { replay: Replay { store, cluster, .. }, scratch, config, identity, address } =
             self;
-        let Some(LogEntry {
-            body: LogBody::System(SystemOp::Genesis { descriptor, layout }), ..
-        }) = load(&*store, Table::Log, &0u64.to_be_bytes())?
-        else {
-            return Err(RestoreError::Invalid("it has no state".to_owned()));
-        };
+        let (descriptor, layout) = genesis(&store)?;
         if was_member(&store, &descriptor, member_id(&identity))? {
             return Err(RestoreError::NotEmpty(config.data_dir));
         }
@@ -302,12 +304,61 @@ impl Restore {
             }
         }
         write(&config.restored_file(), &[])?;
+        let replaced = config.data_dir.join(REPLACED_DIR);
+        drop(Scratch(replaced.clone()));
+        if Store::exists(&config.store_dir()) {
+            rename(&config, &config.store_dir(), &replaced)?;
+        }
         // This rename is the commit point of the restore.
-        let renamed = fs::rename(&scratch.0, config.store_dir())
-            .and_then(|()| sync_directory(&config.data_dir));
-        renamed.map_err(|source| RestoreError::Write { path: config.store_dir(), source })?;
+        rename(&config, &scratch.0, &config.store_dir())?;
+        drop(Scratch(replaced));
         identity.bind(&cluster)?;
         Ok(restored)
+    }
+}
+
+/// Whether the volume holds nothing that a backup could not replace.
+fn is_unused(
+    config: &Config,
+    cluster: &ClusterId,
+    identity: &ProcessIdentity,
+) -> Result<bool, RestoreError> {
+    let (path, replaced) = (config.store_dir(), config.data_dir.join(REPLACED_DIR));
+    let may_be_restored =
+        config.restored_file().exists() && identity.cluster().is_none_or(|it| it == *cluster);
+    if may_be_restored && !Store::exists(&path) && Store::exists(&replaced) {
+        // A restore was interrupted between its two renames.
+        rename(config, &replaced, &path)?;
+    }
+    if !Store::exists(&path) {
+        return Ok(identity.cluster().is_none());
+    }
+    if !may_be_restored {
+        return Ok(false);
+    }
+    // A surviving member's own store also awaits acceptance, but may hold changes that no backup has.
+    let store = Store::open(&path, cluster, member_id(identity))?;
+    Ok(store.meta(Meta::Restored, |_| Ok(()))?.is_some()
+        && !was_member(&store, &genesis(&store)?.0, member_id(identity))?)
+}
+
+/// Durably renames a store on the volume.
+fn rename(config: &Config, from: &Path, to: &Path) -> Result<(), RestoreError> {
+    let renamed = fs::rename(from, to).and_then(|()| sync_directory(&config.data_dir));
+    renamed.map_err(|source| RestoreError::Write { path: to.to_owned(), source })
+}
+
+fn no_state() -> RestoreError {
+    RestoreError::Invalid("it has no state".to_owned())
+}
+
+/// The signed first descriptor and layout.
+fn genesis(store: &Store) -> Result<(Vec<u8>, Vec<u8>), RestoreError> {
+    match load(store, Table::Log, &0u64.to_be_bytes())? {
+        Some(LogEntry {
+            body: LogBody::System(SystemOp::Genesis { descriptor, layout }), ..
+        }) => Ok((descriptor, layout)),
+        _ => Err(no_state()),
     }
 }
 
@@ -390,6 +441,7 @@ fn mark_restored(
     address: String,
 ) -> Result<RestoredMember, RestoreError> {
     let summary = summary(store)?;
+    let descriptor = latest_descriptor(&**store)?.ok_or_else(no_state)?;
     while store.index_log()? < summary.point.revision {}
     let mut salt = [0; 2];
     getrandom::fill(&mut salt).map_err(IdentityError::Random)?;
@@ -409,7 +461,8 @@ fn mark_restored(
     );
     store.write(batch, Sync::Now)?;
     let member = Member { id: member_id(identity), key: identity.public_key(), address };
-    Ok(RestoredMember { code: restore_code(cluster, &member, &recovery), member, summary })
+    let code = restore_code(cluster, &member, &recovery);
+    Ok(RestoredMember { member, code, recovery, descriptor, summary })
 }
 
 fn configured_address(config: &Config) -> Option<String> {
@@ -419,6 +472,7 @@ fn configured_address(config: &Config) -> Option<String> {
         .clone()
         .filter(|it| it.contains(':'))
         .or(listen.map(|listen| listen.to_string()))
+        .or_else(|| config.restored_member.clone())
 }
 
 fn write(path: &Path, bytes: &[u8]) -> Result<(), RestoreError> {

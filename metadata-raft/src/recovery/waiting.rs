@@ -25,7 +25,8 @@ use rocksdb::WriteBatch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use super::previous::{channels, descriptors_at};
+use super::acceptance::Acceptance;
+use super::previous::{channels, running_at};
 use super::restore::{RestoreError, Restored, apply_log};
 use crate::cluster::clock::unix_ms;
 use crate::cluster::group::{ROLE, Records, latest_descriptor, member_id};
@@ -165,16 +166,8 @@ impl Waiter {
     async fn ensure_others_stopped(&self, descriptor: &Descriptor) -> Result<(), Status> {
         let others =
             descriptor.members.iter().map(|it| &it.address).filter(|it| **it != self.me.address);
-        let probes = others.map(async |address| {
-            descriptors_at(&self.channels, &self.config.moved, address, descriptor.number)
-                .await
-                .map(|_| address)
-        });
-        let Some(address) =
-            futures_util::future::join_all(probes).await.into_iter().flatten().next()
-        else {
-            return Ok(());
-        };
+        let running = running_at(&self.channels, &self.config.moved, others).await;
+        let Some(address) = running.first() else { return Ok(()) };
         let text = format!(
             "the metadata member at {address} is still running, and may have newer data; stop it first"
         );
@@ -212,10 +205,7 @@ impl Waiter {
         if is_own_recovery {
             recovery::begin_timeline(&mut tables, next.number, updated).map_err(store_failed)?;
         } else if let Some(earlier) = recovered {
-            // Clients and nodes that followed an earlier recovery share only that recovery's common prefix with this
-            // state.
-            (updated.common, updated.time_s) =
-                (updated.common.min(earlier.common), updated.time_s.min(earlier.time_s));
+            updated = updated.limited_by(&earlier);
             let restored = Restored { recovery: updated, address: self.me.address.clone() };
             self.store.put_meta(&mut batch, Meta::Restored, &encode(&restored));
         }
@@ -223,6 +213,11 @@ impl Waiter {
         let write_error =
             |error: &dyn std::error::Error| store_failed(TableError(error.to_string()));
         if is_own_recovery {
+            let signed =
+                decode("signed descriptor", signed).map_err(|error| write_error(&error))?;
+            Acceptance::of(&self.records.cluster, &current, &signed, &updated)
+                .save(&self.config.data_dir)
+                .map_err(|error| write_error(&error))?;
             // Administrators have accepted this state, and no other member is left to compare it with.
             trust_state(&self.config.data_dir).map_err(|error| write_error(&error))?;
             self.store.restart_alone(batch, self.me.id).map_err(|error| write_error(&error))?;

@@ -25,6 +25,8 @@ const READ: &str = "read";
 const LIST: &str = "list";
 /// The audit action for a chunk with no intact replica left.
 pub(crate) const LOSE_CHUNK: &str = "lose_chunk";
+/// The audit action for an administrator's signature on an accepted recovery.
+pub(crate) const ACCEPT_RECOVERY: &str = "accept_recovery";
 /// Maximum principals recorded per access list.
 const PEOPLE_MAX: usize = 100;
 
@@ -284,7 +286,8 @@ mod tests {
     use super::*;
 
     /// Actions that are not named after an RPC method or an op.
-    const OTHER_ACTIONS: [&str; 11] = [
+    const OTHER_ACTIONS: [&str; 12] = [
+        ACCEPT_RECOVERY,
         READ,
         LIST,
         LOGIN_UNFINISHED,

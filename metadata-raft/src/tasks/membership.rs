@@ -85,9 +85,6 @@ impl MembershipReconciler {
             }
             let descriptor = group.descriptor();
             if Recovery::between(&at_start, &descriptor).is_some() {
-                tracing::error!(
-                    "administrators have recovered the cluster without this volume, which may hold changes that they lack"
-                );
                 return self.removed.cancel();
             }
             if descriptor.member_key(group.me).is_none() {

@@ -46,7 +46,8 @@ const MATCH_WINDOW_MS: u64 = 10_000;
 /// Events per batch of path lookups.
 const BATCH_SIZE: usize = 1000;
 /// Valid actions that are neither op verbs nor RPC method names.
-const OTHER_ACTIONS: [&str; 11] = [
+const OTHER_ACTIONS: [&str; 12] = [
+    "accept_recovery",
     "read",
     "list",
     "login_unfinished",
