@@ -326,7 +326,7 @@ pub(crate) enum Command {
     /// Manage administrators, proposals and the CA
     #[command(subcommand)]
     Admin(AdminCommand),
-    /// Create a cluster and change its settings
+    /// Create or restore a cluster, and change its settings
     #[command(subcommand)]
     Cluster(ClusterCommand),
     /// List, invite and suspend users
@@ -388,6 +388,8 @@ impl Command {
     pub(crate) async fn run(self, global: Global) -> Result<()> {
         let console = Console { global };
         match self.resolved() {
+            #[cfg(feature = "server")]
+            Self::Cluster(ClusterCommand::Restore(args)) => args.run(&console).await,
             Self::Cluster(_) | Self::User(_) => unreachable!("resolved to another variant"),
             Self::Register(args) => args.run(&console).await,
             Self::Login(args) => args.run(&console).await,

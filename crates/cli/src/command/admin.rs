@@ -10,6 +10,8 @@ pub(crate) mod join;
 mod members;
 mod nodes;
 mod orders;
+#[cfg(feature = "server")]
+pub(crate) mod restore;
 mod review;
 #[cfg(feature = "server")]
 pub(crate) mod secrets;
@@ -38,7 +40,7 @@ use coffer_service::tls::identity::{ProcessIdentity, ProcessKey};
 use serde_json::json;
 
 use crate::provision::bootstrap::{self, ClusterSpec, Role};
-use crate::provision::endpoint::endpoint;
+use crate::provision::endpoint;
 use crate::provision::machines::certificates;
 use crate::provision::machines::record::{Added, Record};
 use crate::ui::args::Global;
@@ -152,15 +154,8 @@ impl<'a> Operator<'a> {
                  key directory"
             );
         };
-        // Accept a cluster directory in place of the key directory inside it.
-        let nested_dir = secret.join("secret");
-        let secret = if nested_dir.join("identity").exists() { nested_dir } else { secret };
-        if !secret.join("identity").exists() {
-            bail!("no administrator key in {}; check --admin-key or --dir", secret.display());
-        }
-        let key = ProcessIdentity::read_key(&secret, ADMINISTRATOR)?;
-        let endpoint = endpoint(global, dir.as_deref())?;
-        let cluster = Administration::connect(&endpoint, &state).await?;
+        let key = read_key(&secret)?;
+        let cluster = endpoint::connect(global, dir.as_deref(), &state).await?;
         if !cluster.descriptor().administrators.contains(&key.public_key()) {
             bail!(
                 "the key in {} is not an administrator key of this cluster; see `coffer admin list`",
@@ -248,7 +243,10 @@ impl<'a> Operator<'a> {
         let review = self.cluster.sign(&mut proposal, &self.key).await?;
         if review.missing_signatures() == 0 && self.sign_to.is_none() {
             report_affected(&self.cluster.submit(&proposal).await?);
-            return sync_dev_cluster(self.dir.as_deref(), &self.cluster);
+            return sync_cluster_dir(
+                self.dir.as_deref().or(self.machines.as_deref()),
+                &self.cluster,
+            );
         }
         let file = self.sign_to.clone().unwrap_or_else(|| default_proposal_file(&review));
         write_new(&file, &proposal.to_bytes())?;
@@ -305,13 +303,14 @@ pub(crate) fn report_affected(Affected { shared_by, groups_without_admin }: &Aff
     }
 }
 
-/// Updates a `coffer dev` cluster directory to match the descriptor.
-fn sync_dev_cluster(dir: Option<&Path>, cluster: &Administration) -> Result<()> {
+/// Updates a cluster directory to match the descriptor.
+fn sync_cluster_dir(dir: Option<&Path>, cluster: &Administration) -> Result<()> {
     match dir {
-        Some(dir) if !Record::is_in(dir) => {
-            bootstrap::sync_dev_cluster(dir, cluster.descriptor(), cluster.successors())
+        Some(dir) if Record::is_in(dir) => {
+            Record::follow(dir, cluster.cluster(), cluster.descriptor())
         }
-        _ => Ok(()),
+        Some(dir) => bootstrap::sync_dev_cluster(dir, cluster.descriptor(), cluster.successors()),
+        None => Ok(()),
     }
 }
 
@@ -352,8 +351,17 @@ fn read_proposal(path: &Path) -> Result<Proposal> {
 }
 
 async fn connect(global: &Global, dir: Option<&Path>) -> Result<Administration> {
-    let endpoint = endpoint(global, dir)?;
-    Ok(Administration::connect(&endpoint, &StateDir::standard()?).await?)
+    endpoint::connect(global, dir, &StateDir::standard()?).await
+}
+
+/// Reads the administrator key in a key directory, or in a cluster directory.
+fn read_key(dir: &Path) -> Result<ProcessKey> {
+    let nested_dir = dir.join("secret");
+    let dir = if nested_dir.join("identity").exists() { &nested_dir } else { dir };
+    if !dir.join("identity").exists() {
+        bail!("no administrator key in {}; check --admin-key or --dir", dir.display());
+    }
+    Ok(ProcessIdentity::read_key(dir, ADMINISTRATOR)?)
 }
 
 fn canonical(dir: Option<PathBuf>) -> Result<Option<PathBuf>> {

@@ -139,6 +139,13 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         &["coffer cluster init --machine a=10.0.0.1 --machine b=10.0.0.2 --machine c=10.0.0.3"],
     ),
     ("cluster add-machine", &["coffer cluster add-machine d=10.0.0.4"]),
+    #[cfg(feature = "server")]
+    (
+        "cluster restore",
+        &[
+            "coffer cluster restore /mnt/backup --key backup.key --machine r1=10.0.0.4 --machine r2=10.0.0.5 --machine r3=10.0.0.6",
+        ],
+    ),
     ("cluster set purge-hold", &["coffer cluster set purge-hold 3d"]),
     ("cluster set retention-rule", &["coffer cluster set retention-rule daily:1y"]),
     ("cluster set retention", &["coffer cluster set retention 30d"]),

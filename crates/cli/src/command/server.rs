@@ -17,7 +17,7 @@ pub(crate) enum ServerCommand {
     /// Back up a running cluster
     ///
     /// Writes the metadata to DEST, encrypted to a key that no server has. Later runs add only what has changed.
-    /// Run it where a metadata member's configuration is. To restore, see `coffer member restore`.
+    /// Run it where a metadata member's configuration is. To restore, see `coffer cluster restore`.
     Backup(Box<BackupArgs>),
     /// Benchmark a temporary cluster on this machine
     Bench(BenchArgs),

@@ -1,13 +1,45 @@
 //! The gateway and CA that an administrator's command uses.
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Result, bail};
-use coffer_client::{Authority, Endpoint};
+use coffer_client::{Administration, Authority, Endpoint, StateDir};
+use tokio::time::timeout;
 
 use crate::provision::bootstrap;
 use crate::provision::machines::record::Record;
 use crate::ui::args::Global;
+use crate::ui::output;
+
+/// How long the cluster's gateways may take to respond before those that are prepared for a restore are used.
+const RESTORE_FALLBACK_AFTER: Duration = Duration::from_secs(10);
+
+/// Connects to the cluster. Gateways that are prepared for a restore are used only if the cluster's own are unreachable.
+pub(crate) async fn connect(
+    global: &Global,
+    dir: Option<&Path>,
+    state: &StateDir,
+) -> Result<Administration> {
+    let machines = dir.filter(|dir| global.server.is_none() && Record::is_in(dir));
+    let record = machines.map(Record::load).transpose()?.unwrap_or_default();
+    let Some(restore_server) = record.restore_server() else {
+        return Ok(Administration::connect(&endpoint(global, dir)?, state).await?);
+    };
+    if record.server().is_some() {
+        let endpoint = endpoint(global, dir)?;
+        match timeout(RESTORE_FALLBACK_AFTER, Administration::connect(&endpoint, state)).await {
+            Ok(Err(error)) if error.is_temporary() => {}
+            Ok(connected) => return Ok(connected?),
+            Err(_) => {}
+        }
+    }
+    output::remark(&format!(
+        "using the gateways that are prepared for a restore: {restore_server}"
+    ));
+    let global = Global { server: Some(restore_server), ..global.clone() };
+    Ok(Administration::connect(&endpoint(&global, dir)?, state).await?)
+}
 
 pub(crate) fn endpoint(global: &Global, dir: Option<&Path>) -> Result<Endpoint> {
     let (mut server, mut authority) = (global.server.clone(), global.ca.clone());

@@ -15,6 +15,8 @@ pub(crate) mod certificates;
 mod folder;
 mod newcomer;
 pub(crate) mod record;
+#[cfg(feature = "server")]
+pub(crate) mod restore;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -25,6 +27,7 @@ use clap::builder::RangedI64ValueParser;
 use coffer_join::volume::{init_member, init_node};
 use coffer_model::descriptor::{Member, StorageNode};
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::provision::bootstrap::{
@@ -42,9 +45,18 @@ const MACHINES_MAX: usize = 256;
 const MEMBERS: usize = 3;
 /// Consecutive ports per machine: gateway, metadata member and storage node, then the health port of each.
 const PORTS: u16 = 6;
+/// The progress of `coffer cluster restore`.
+const RESTORE_FILE: &str = "restore.json";
 /// Names in the cluster directory that a machine cannot use.
-const RESERVED_NAMES: [&str; 6] =
-    ["secret", certificates::FOLDER, "descriptor", LAYOUT_FILE, "ca.pem", MACHINES_FILE];
+const RESERVED_NAMES: [&str; 7] = [
+    "secret",
+    certificates::FOLDER,
+    "descriptor",
+    LAYOUT_FILE,
+    "ca.pem",
+    MACHINES_FILE,
+    RESTORE_FILE,
+];
 
 const DEFAULT_CLUSTER_DIR: &str = "coffer-cluster";
 
@@ -175,10 +187,10 @@ impl From<AddMachineArgs> for FoundArgs {
     }
 }
 
-#[derive(Clone, Debug)]
-struct Machine {
-    name: String,
-    host: String,
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Machine {
+    pub(crate) name: String,
+    pub(crate) host: String,
 }
 
 fn parse_machine(text: &str) -> Result<Machine, String> {
@@ -233,7 +245,7 @@ fn init_cluster(global: &Global, args: &FoundArgs) -> Result<()> {
     check(args)?;
     let (dir, port) = (&args.dir, args.port.unwrap_or(PORT));
     let bootstrapper = Bootstrapper::new(dir)?;
-    let members = if args.machines.len() < MEMBERS { 1 } else { MEMBERS };
+    let members = member_count(args.machines.len());
     let (mut initial_members, mut nodes) = (Vec::new(), Vec::new());
     for (number, machine) in args.machines.iter().enumerate() {
         let home = dir.join(&machine.name);
@@ -269,7 +281,7 @@ fn init_cluster(global: &Global, args: &FoundArgs) -> Result<()> {
             port,
             also: &args.also,
             is_later: false,
-            restored_member: None,
+            restored_members: &[],
         };
         for role in roles {
             machine_setup.install(role, number == 0)?;
@@ -298,19 +310,29 @@ fn init_cluster(global: &Global, args: &FoundArgs) -> Result<()> {
     Ok(())
 }
 
-fn check(args: &FoundArgs) -> Result<()> {
-    let count = args.machines.len();
+/// How many of the first machines run a metadata member.
+const fn member_count(machines: usize) -> usize {
+    if machines < MEMBERS { 1 } else { MEMBERS }
+}
+
+fn check_machines(machines: &[Machine]) -> Result<()> {
+    let count = machines.len();
     ensure!(count >= 2, "a cluster needs at least two machines; use `coffer dev` to run on one");
     ensure!(
         count <= MACHINES_MAX,
         "too many machines: {count} given, at most {MACHINES_MAX} allowed"
     );
-    let names: BTreeSet<_> = args.machines.iter().map(|machine| &machine.name).collect();
-    let hosts: BTreeSet<_> = args.machines.iter().map(|machine| &machine.host).collect();
+    let names: BTreeSet<_> = machines.iter().map(|machine| &machine.name).collect();
+    let hosts: BTreeSet<_> = machines.iter().map(|machine| &machine.host).collect();
     ensure!(
         names.len() == count && hosts.len() == count,
         "each machine needs a unique name and host"
     );
+    Ok(())
+}
+
+fn check(args: &FoundArgs) -> Result<()> {
+    check_machines(&args.machines)?;
     let has_cluster = args.dir.join(MACHINES_FILE).exists() || args.dir.join(CLUSTER_FILE).exists();
     if has_cluster || args.machines.iter().any(|machine| args.dir.join(&machine.name).exists()) {
         bail!(
@@ -336,7 +358,9 @@ fn next_steps(args: &FoundArgs, record: &Record) -> String {
          Then, on any computer that has {dir}/ca.pem:\n  \
          export COFFER_SERVER={} COFFER_CA={dir}/ca.pem\n  \
          coffer status\n\n\
-         Back up {dir}/secret and keep it private: it contains the administrator and CA keys. No server needs it.",
+         Back up {dir} and keep it private. Its `secret` directory contains the administrator key, the CA key and \
+         the login secret: no server needs that directory, but no backup can be restored without it.\n\
+         To protect the data, set up `coffer backup`, and store its key away from the servers.",
         member_machines.join(", "),
         record.gateways.join(","),
     );

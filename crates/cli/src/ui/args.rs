@@ -6,7 +6,7 @@ use clap::Args;
 use coffer_service::config::units;
 
 /// Options of every command.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
     /// The gateway address, or a comma-separated list for failover. Needed only to log in

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use coffer_client::ClientError;
-use coffer_model::descriptor::{Member, StorageNode};
+use coffer_model::descriptor::{Descriptor, Member, StorageNode};
 use coffer_model::layout::REPLICAS_DURABLE;
 use coffer_model::recovery::{Recovery, restore_code};
 use coffer_proto::v1::{GetStatusResponse, RestoredMember};
@@ -39,16 +39,7 @@ pub(crate) struct AcceptArgs {
 pub(super) async fn accept(global: &Global, args: AcceptArgs) -> Result<()> {
     let mut operator = Operator::new(global, args.admin).await?;
     let (status, restored) = operator.wait_for_restored(args.replace_nodes).await?;
-    let member = Member {
-        id: restored.id.parse()?,
-        key: public_key_of(&restored.public_key)?,
-        address: restored.address,
-    };
-    let nonce = <[u8; 16]>::try_from(&restored.nonce[..]).ok();
-    let recovery = nonce
-        .as_ref()
-        .and_then(Recovery::of_nonce)
-        .context("the restored member sent an invalid nonce")?;
+    let (member, recovery) = waiting_member(&restored)?;
     let digits = |code: &str| code.to_lowercase().replace(|it: char| !it.is_alphanumeric(), "");
     if digits(&restore_code(&operator.cluster.cluster(), &member, &recovery)) != digits(&args.code)
     {
@@ -58,25 +49,7 @@ pub(super) async fn accept(global: &Global, args: AcceptArgs) -> Result<()> {
         );
         return Err(ClientError::Invalid { what }.into());
     }
-    ensure!(
-        operator
-            .cluster
-            .layouts_are_signed_by(&operator.cluster.descriptor().administrators)
-            .await?,
-        "the restored layout was signed by an administrator who has since been removed. Add that key with `coffer admin add`, \
-         accept, run `coffer layout apply --re-sign --wait`, and remove the key again"
-    );
-    operator.report_status(&format!(
-        "all earlier histories agree with the restored state up to revision {} of {}",
-        recovery.common,
-        log_time_text(recovery.time_ms())
-    ));
-    if restored.latest_revision_seen > recovery.common {
-        operator.report_status(&format!(
-            "storage nodes have seen revision {}; the changes in between are lost",
-            restored.latest_revision_seen
-        ));
-    }
+    operator.review_recovery(&restored, &member, &recovery).await?;
     let nodes = if args.replace_nodes { Some(operator.running_nodes(&status)?) } else { None };
     if nodes.is_some() && !args.yes {
         // The list of running nodes comes from the untrusted gateway, so the administrator must confirm it.
@@ -100,24 +73,7 @@ pub(super) async fn accept(global: &Global, args: AcceptArgs) -> Result<()> {
         })
         .await?;
     let timeline = operator.cluster.descriptor().number;
-    let has_leader = |status: &GetStatusResponse| status.members.iter().any(|member| member.leader);
-    ensure!(
-        has_leader(&operator.wait_until(has_leader).await?),
-        "the recovery is signed, but the member does not serve yet; see its log"
-    );
-    if args.replace_nodes {
-        for node in operator.cluster.descriptor().nodes.clone() {
-            operator.wait_for_report(node.id).await?;
-        }
-    }
-    // The restored layout may also list nodes that were removed from the descriptor later.
-    let (layout, descriptor) =
-        (operator.cluster.layouts().await?.current, operator.cluster.descriptor());
-    if args.replace_nodes
-        || layout.all_holders().iter().any(|node| descriptor.node_key(*node).is_none())
-    {
-        operator.apply_layout(&WaitArgs { wait: false }, false).await?;
-    }
+    operator.wait_until_serving(args.replace_nodes).await?;
     if global.json {
         output::json(
             &json!({ "timeline": timeline, "revision": recovery.common, "time_ms": recovery.time_ms(), "retention_ms": status.retention_ms }),
@@ -136,7 +92,84 @@ pub(super) async fn accept(global: &Global, args: AcceptArgs) -> Result<()> {
     Ok(())
 }
 
+/// The member and the state for which a restored member asks for acceptance. Unverified.
+pub(super) fn waiting_member(restored: &RestoredMember) -> Result<(Member, Recovery)> {
+    let member = Member {
+        id: restored.id.parse()?,
+        key: public_key_of(&restored.public_key)?,
+        address: restored.address.clone(),
+    };
+    let nonce = <[u8; 16]>::try_from(&restored.nonce[..]).ok();
+    let recovery = nonce
+        .as_ref()
+        .and_then(Recovery::of_nonce)
+        .context("the restored member sent an invalid nonce")?;
+    Ok((member, recovery))
+}
+
+/// Warns of what a recovery does to the members in `descriptor`, other than `restored`.
+pub(super) fn old_members_warning(descriptor: &Descriptor, restored: &Member) -> Option<String> {
+    let others = descriptor.members.iter().filter(|member| member.id != restored.id);
+    let addresses: Vec<_> = others.map(|member| member.address.as_str()).collect();
+    (!addresses.is_empty()).then(|| {
+        format!(
+            "warning: if the old members ({}) still run anywhere, they stop as soon as the restored cluster reaches \
+             them. A restore is not a rehearsal; for that, use `coffer backup verify --dir`",
+            addresses.join(", ")
+        )
+    })
+}
+
 impl Operator<'_> {
+    /// Checks that the recovery can be signed, and shows its consequences.
+    pub(super) async fn review_recovery(
+        &self,
+        restored: &RestoredMember,
+        member: &Member,
+        recovery: &Recovery,
+    ) -> Result<()> {
+        let descriptor = self.cluster.descriptor();
+        ensure!(
+            self.cluster.layouts_are_signed_by(&descriptor.administrators).await?,
+            "the restored layout was signed by an administrator who has since been removed. Add that key with `coffer admin add`, \
+             accept, run `coffer layout apply --re-sign --wait`, and remove the key again"
+        );
+        self.report_status(&format!(
+            "all earlier histories agree with the restored state up to revision {} of {}",
+            recovery.common,
+            log_time_text(recovery.time_ms())
+        ));
+        if restored.latest_revision_seen > recovery.common {
+            self.report_status(&format!(
+                "storage nodes have seen revision {}; the changes in between are lost",
+                restored.latest_revision_seen
+            ));
+        }
+        old_members_warning(descriptor, member).iter().for_each(|warning| output::remark(warning));
+        Ok(())
+    }
+
+    /// After a recovery, waits for the member and any new storage nodes, and gives the nodes their layout. Idempotent.
+    pub(super) async fn wait_until_serving(&self, has_new_nodes: bool) -> Result<()> {
+        let has_leader = |status: &GetStatusResponse| status.members.iter().any(|it| it.leader);
+        ensure!(
+            has_leader(&self.wait_until(has_leader).await?),
+            "the recovery is signed, but the member does not serve yet; see its log"
+        );
+        let descriptor = self.cluster.descriptor();
+        if has_new_nodes {
+            for node in &descriptor.nodes {
+                self.wait_for_report(node.id).await?;
+            }
+        }
+        // The restored layout may also list nodes that were removed from the descriptor later.
+        let holders = self.cluster.layouts().await?.current.all_holders();
+        if has_new_nodes || holders.iter().any(|node| descriptor.node_key(*node).is_none()) {
+            self.apply_layout(&WaitArgs { wait: false }, false).await?;
+        }
+        Ok(())
+    }
+
     /// Polls the status until `is_done` holds. Returns the last status after [`WAIT_MAX`].
     pub(super) async fn wait_until(
         &self,
@@ -154,7 +187,7 @@ impl Operator<'_> {
     }
 
     /// Waits until the restored member has every descriptor that this machine or a storage node knows.
-    async fn wait_for_restored(
+    pub(super) async fn wait_for_restored(
         &mut self,
         with_new_nodes: bool,
     ) -> Result<(GetStatusResponse, RestoredMember)> {
@@ -181,13 +214,22 @@ impl Operator<'_> {
         Ok((status, restored))
     }
 
-    /// The storage nodes that have reported, plus those waiting to be added.
-    fn running_nodes(&self, status: &GetStatusResponse) -> Result<Vec<StorageNode>> {
+    /// The storage nodes that have reported. Lists the others as being removed.
+    pub(super) fn surviving_nodes(&self, status: &GetStatusResponse) -> Vec<StorageNode> {
         let has_reported = |node: &StorageNode| {
             status.nodes.iter().any(|it| it.reachable && it.id == node.id.to_string())
         };
-        let (mut nodes, lost): (Vec<_>, Vec<_>) =
+        let (nodes, lost): (Vec<_>, Vec<_>) =
             self.cluster.descriptor().nodes.iter().cloned().partition(has_reported);
+        for StorageNode { id, .. } in lost {
+            self.report_status(&format!("removing storage node {id}, which has not reported"));
+        }
+        nodes
+    }
+
+    /// The storage nodes that have reported, plus those waiting to be added.
+    fn running_nodes(&self, status: &GetStatusResponse) -> Result<Vec<StorageNode>> {
+        let mut nodes = self.surviving_nodes(status);
         let record = self.machines.as_deref().map(Record::load).transpose()?;
         for waiting in &status.waiting_nodes {
             let machine = record.iter().flat_map(|record| &record.added).find(|(_, it)| {
@@ -218,12 +260,6 @@ impl Operator<'_> {
             nodes.len() >= REPLICAS_DURABLE,
             "fewer than {REPLICAS_DURABLE} storage nodes are running; see `coffer node list`"
         );
-        lost.iter().for_each(|node| {
-            self.report_status(&format!(
-                "removing storage node {}, which has not reported",
-                node.id
-            ))
-        });
         Ok(nodes)
     }
 }

@@ -20,7 +20,7 @@ use serde_json::json;
 use crate::command::admin::review::{self, CurrentSettings};
 use crate::command::admin::{
     AdminArgs, DirArgs, KeyArgs, Operator, canonical, connect, public_key_of, read_proposal,
-    report_affected, show, sync_dev_cluster, waits, write_new,
+    report_affected, show, sync_cluster_dir, waits, write_new,
 };
 use crate::ui::args::Global;
 use crate::ui::output;
@@ -328,7 +328,7 @@ async fn submit(global: &Global, file: &Path, dir: DirArgs) -> Result<()> {
         Proposed::Order { .. } => false,
     };
     report_affected(&cluster.submit(&proposal).await?);
-    sync_dev_cluster(dir.as_deref(), &cluster)?;
+    sync_cluster_dir(dir.as_deref(), &cluster)?;
     if global.json {
         output::json(&review::signatures_json(&review, file));
     } else {

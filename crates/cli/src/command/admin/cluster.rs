@@ -1,4 +1,4 @@
-//! `coffer cluster`: creating a cluster, and its settings.
+//! `coffer cluster`: creating and restoring a cluster, and its settings.
 
 use clap::Subcommand;
 
@@ -22,6 +22,16 @@ pub(crate) enum ClusterCommand {
     ///
     /// Copy the directory to the machine, start its servers, then run `coffer node add`.
     AddMachine(AddMachineArgs),
+    /// Rebuild a lost cluster on new machines, from a backup
+    ///
+    /// Shows what will be restored and lost, and asks for confirmation. It then prepares a directory for each
+    /// machine, waits until you have copied them and started the servers, and completes the restore. If it is
+    /// interrupted, repeat the command to resume.
+    ///
+    /// Members of the old cluster stop when the restored one reaches them, so never use this as a test. To rehearse, run
+    /// `coffer backup verify --dir`.
+    #[cfg(feature = "server")]
+    Restore(Box<crate::command::admin::restore::RestoreArgs>),
     /// Change a cluster-wide setting
     #[command(subcommand)]
     Set(Setting),
@@ -53,6 +63,8 @@ impl From<ClusterCommand> for Command {
             ClusterCommand::Init(args) => Self::Found(args.into()),
             ClusterCommand::RenewCerts(args) => Self::Found(args.into()),
             ClusterCommand::AddMachine(args) => Self::Found(args.into()),
+            #[cfg(feature = "server")]
+            command @ ClusterCommand::Restore(_) => Self::Cluster(command),
             ClusterCommand::Set(Setting::Retention(args)) => {
                 Self::Order(OrderCommand::Retention(args))
             }

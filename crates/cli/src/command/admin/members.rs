@@ -58,13 +58,14 @@ pub(crate) enum MemberCommand {
     },
     /// Prepare a member that continues alone after the majority is lost
     ///
-    /// With --from, restores a backup to an empty volume. Without it, uses the volume of a surviving member, which
+    /// With --from, restores a backup to an empty volume, or over an earlier restore that was not accepted. Without it, uses the volume of a surviving member, which
     /// must be stopped. Then start the member, and run `coffer member accept` with the code that is printed.
     #[cfg(feature = "server")]
     Restore(crate::command::backup::restore::RestoreArgs),
     /// Let the cluster continue from a restored member
     ///
-    /// Changes after the restored state are lost permanently, all other members are removed, and all sessions end. Nothing
+    /// Changes after the restored state are lost permanently, all other members are removed, and all sessions end. Members
+    /// that still run elsewhere stop when the restored cluster reaches them, so never accept a restore as a test. Nothing
     /// is purged until you run `coffer cluster set retention`.
     Accept(AcceptArgs),
     /// Make an unchecked member trust its state without a comparison

@@ -61,7 +61,7 @@ fn create(path: &Path) -> io::Result<BackupKey> {
 }
 
 /// Reads a key file. No error contains the key, even if it was passed in place of the file.
-pub(super) fn read(path: &Path) -> Result<BackupKey, ClientError> {
+pub(crate) fn read(path: &Path) -> Result<BackupKey, ClientError> {
     if path.to_string_lossy().to_lowercase().contains("coffer-backup-secret-1-") {
         return Err(ClientError::Invalid {
             what: "pass the file that contains the key, not the key itself".to_owned(),

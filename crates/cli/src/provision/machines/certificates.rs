@@ -32,7 +32,7 @@ use crate::ui::output;
 
 pub(super) const FOLDER: &str = "certificates";
 /// World-readable, because the user who copies a certificate may not be the one who runs the server.
-const PUBLIC_FILE: u32 = 0o644;
+pub(super) const PUBLIC_FILE: u32 = 0o644;
 
 fn folder_of(dir: &Path, machine: &str, role: Role) -> PathBuf {
     dir.join(FOLDER).join(machine).join(role.name()).join("tls")

@@ -25,8 +25,8 @@ pub(super) struct MachineSetup<'a> {
     pub(super) also: &'a [String],
     /// Whether the machine is added after bootstrap.
     pub(super) is_later: bool,
-    /// The address of a restored member, if the machine is prepared for a restore.
-    pub(super) restored_member: Option<&'a str>,
+    /// For a restore, the address of the restored member, and then those of the members that will join it.
+    pub(super) restored_members: &'a [String],
 }
 
 /// The path of a server's volume.
@@ -96,8 +96,11 @@ impl MachineSetup<'_> {
                 Role::Gateway => "successors = \"../successors\"\n",
             };
         }
-        if let Some(address) = self.restored_member {
+        if let [address, later_members @ ..] = self.restored_members {
             config += &format!("restored_member = \"{address}\"\n");
+            if role == Role::Gateway && !later_members.is_empty() {
+                config += &format!("fallback_members = {later_members:?}\n");
+            }
         }
         config += "\n[tls]\nca = \"tls/ca.pem\"\ncertificate = \"tls/certificate.pem\"\nkey = \"tls/key.pem\"\n";
         config

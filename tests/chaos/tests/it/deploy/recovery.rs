@@ -2,14 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::{BufRead as _, BufReader};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use coffer_chaos::garage::Garage;
 use coffer_chaos::mount::Mount;
 use coffer_chaos::{noise, wait_for};
+use coffer_proto::v1::GetDescriptorRequest;
+use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
+use coffer_service::grpc::status::{Reason, known_reason};
 use jiff::Timestamp;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -159,6 +164,31 @@ impl Machines {
         fs::rename(self.dir().join(name), self.home(name)).unwrap();
     }
 
+    /// Kills a command as soon as it prints `remark`, and returns all that it has printed.
+    fn interrupt(&self, line: &str, remark: &str) -> String {
+        let mut command = self.command("admin", &line.split(' ').collect::<Vec<_>>());
+        let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut printed = String::new();
+        for line in BufReader::new(child.stderr.take().unwrap()).lines() {
+            printed += &(line.unwrap() + "\n");
+            if printed.contains(remark) {
+                child.kill().unwrap();
+            }
+        }
+        child.wait().unwrap();
+        assert!(printed.contains(remark), "no {remark:?} in: {printed}");
+        printed
+    }
+
+    /// The names in the cluster directory.
+    fn kept_files(&self) -> Vec<String> {
+        let entries = fs::read_dir(self.dir()).unwrap();
+        let mut names: Vec<_> =
+            entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+        names.sort();
+        names
+    }
+
     fn log_in(&self) -> String {
         self.ok("bob", "login bob");
         let (code, output) = self.try_line("alice", "login alice");
@@ -290,11 +320,10 @@ fn metadata_restore_loses_only_later_changes() {
     machines.fails(&restore, 10, "usable only with --until");
     machines.fails("backup verify backup", 10, "truncated");
     fs::write(&last, intact).unwrap();
-    machines.add_for_restore("q", first, first);
     let until = Timestamp::from_second(early_s.try_into().unwrap()).unwrap();
-    let earlier =
-        machines.json("admin", &format!("{} --until {until}", restore.replace("lib-r", "lib-q")));
+    let earlier = machines.json("admin", &format!("{restore} --until {until}"));
     assert_eq!(earlier["inodes"].as_u64().unwrap(), early["inodes"]);
+    // A restore that was not accepted can be replaced.
     let restored = machines.json("admin", &restore);
     machines.start_server("r", "metadata");
 
@@ -302,12 +331,9 @@ fn metadata_restore_loses_only_later_changes() {
         Ok(machines.try_line("admin", "status").1.contains("member accept").then_some(()))
     })
     .unwrap();
-    machines.fails(
-        "member accept 0000-0000-0000-0000-0000-0000 --dir cluster",
-        11,
-        "the code is not",
-    );
-    machines.admin(&format!("member accept {}", code_of(&restored)));
+    let accept = |restored| format!("member accept {} --dir cluster", code_of(restored));
+    machines.fails(&accept(&earlier), 11, "the code is not");
+    machines.fails(&accept(&restored), 0, "they stop as soon as the restored cluster reaches them");
     machines.fails("ls /alice", 8, "recovered");
     assert!(machines.log_in().contains("2 changes from this machine are lost"));
     assert_eq!(machines.lost_changes("alice"), ["create /alice/late", "remove /alice/large"]);
@@ -330,7 +356,7 @@ fn metadata_restore_loses_only_later_changes() {
     machines.start_server("three", "storage");
     for name in ["two-metadata", "three-metadata"] {
         machines.wait_for_exit(name);
-        assert!(machines.log(name).contains("removed from the cluster"));
+        assert!(machines.log(name).contains("Keep this volume"));
     }
     // Until it has reconciled its chunks, the node reports none as missing.
     wait_for("the returned node to hold its share", || {
@@ -356,7 +382,7 @@ fn metadata_restore_loses_only_later_changes() {
     assert_eq!(verified["sets"][1]["last"]["revision"], copied["revision"], "{verified}");
 }
 
-/// Proves S80 of docs/semantics.md.
+/// With only `secret`, the key and the backup, and with an interruption at each step. Proves S80 of docs/semantics.md.
 #[test]
 fn cluster_is_rebuilt_from_bucket() {
     let mut machines = Machines::start_with_users();
@@ -376,36 +402,76 @@ fn cluster_is_rebuilt_from_bucket() {
     );
     assert_eq!(machines.json("admin", &backup)["chunks"], 0);
     machines.put("alice", "/alice/late", 6, 100);
-    // Only the administrator's machine has this descriptor.
+    // Only the administrator's machine has these descriptors.
     machines.admin("cluster set registration invited");
+    let other = machines.json("admin", "admin key other-admin");
+    machines.admin(&format!("admin add {} --quorum 2", other["public_key"].as_str().unwrap()));
+
+    let new_addresses = machines.addresses.map(|it| Ipv4Addr::from_bits(it.to_bits() + 10));
+    let [r, s, t] = new_addresses;
+    let restore = format!(
+        "cluster restore {destination} --key backup.key --dir cluster --machine r={r} --machine s={s} --machine t={t}"
+    );
+    let confirmed = format!("{restore} --yes");
+    let before = machines.kept_files();
+    machines.fails(&confirmed, 1, "is still running");
+    assert_eq!(machines.kept_files(), before);
+    assert_spare_gateway_is_isolated(&mut machines, r);
 
     machines.kill(None);
     NAMES.iter().for_each(|name| fs::remove_dir_all(machines.home(name)).unwrap());
-    machines.addresses =
-        machines.addresses.map(|address| Ipv4Addr::from_bits(address.to_bits() + 10));
-    for (name, address) in ["r", "s", "t"].into_iter().zip(machines.addresses) {
-        machines.add_for_restore(name, address, machines.addresses[0]);
+    let safe = machines.work.path().join("safe");
+    fs::rename(machines.dir().join("secret"), &safe).unwrap();
+    fs::remove_dir_all(machines.dir()).unwrap();
+    fs::create_dir(machines.dir()).unwrap();
+    fs::rename(safe, machines.dir().join("secret")).unwrap();
+    machines.addresses = new_addresses;
+
+    assert_eq!(machines.json("admin", &format!("{restore} --dry-run"))["machines"][0], "r");
+    machines.fails(&restore, 1, "pass --yes");
+    assert_eq!(machines.kept_files(), ["secret"]);
+    machines.interrupt(&confirmed, "reading the backup");
+    // Until it is signed, a restore of another state can be replaced.
+    machines.fails(&format!("{confirmed} --until 0s --wait 0s"), 9, "repeat the command");
+    assert!(machines.interrupt(&confirmed, "waiting for").contains("reading the backup"));
+    for name in ["r", "s", "t"] {
+        fs::rename(machines.dir().join(name), machines.home(name)).unwrap();
+        machines.start(name);
     }
-    let restored = machines.json(
-        "admin",
-        &format!(
-            "member restore {NEW_CONFIG} --from {destination} --key backup.key --until chunks"
-        ),
-    );
-    ["r", "s", "t"].iter().for_each(|name| machines.start(name));
-    machines.admin(&format!("member accept {} --replace-nodes --yes", code_of(&restored)));
-    let uploaded = machines.json(
-        "admin",
-        &format!("backup restore-chunks {destination} --key backup.key {NEW_CONFIG}"),
-    );
-    assert_eq!(uploaded["lost_chunks"], 0);
-    machines.admin("member add s");
-    machines.admin("member add t");
-    machines.wait_until_recovered(3);
+    machines.interrupt(&restore, "earlier histories");
+    machines.fails(&restore, 16, "signed by 1 of 2");
+    machines.fails(&format!("{confirmed} --until 0s"), 11, "already signed");
+    let proposal = machines.kept_files().into_iter().find(|it| it.ends_with(".proposal")).unwrap();
+    machines.ok("admin", &format!("admin sign cluster/{proposal} --admin-key other-admin --yes"));
+    machines.interrupt(&restore, "the recovery is accepted");
+    machines.interrupt(&restore, "copying the chunks");
+    machines.fails(&restore, 16, "adding the metadata member of s");
+    // The remaining steps need one signature.
+    machines.fails("admin quorum 1 --dir cluster --proposal p", 16, "signed by 1 of 2");
+    machines.ok("admin", "admin sign p --admin-key other-admin --yes");
+    machines.admin("admin submit p");
+    let printed = machines.interrupt(&restore, "adding the metadata member of s");
+    if !printed.contains("adding the metadata member of t") {
+        machines.interrupt(&restore, "adding the metadata member of t");
+    }
+    let restored = machines.json("admin", &restore);
+    assert_eq!(restored["lost_chunks"], 0);
+    assert_eq!(machines.json("admin", &restore), restored);
+    let status = machines.wait_until_recovered(3);
+    assert_eq!(status["recovery"]["revision"], restored["revision"]);
+    let signers = wait_for("the recovery to be audited", || {
+        let log = machines.json("admin", "audit log --action accept_recovery --admin-key cluster");
+        let signers = log.as_array().unwrap().iter().map(|row| row["event"]["principal"].clone());
+        Ok(Some(signers.collect::<Vec<_>>()).filter(|signers| signers.len() == 2))
+    });
+    assert!(signers.unwrap().contains(&other["public_key"]));
     machines.admin("cluster set retention 30d");
     machines.wait_until_healthy();
 
+    // The other gateways can start without the restored member.
     machines.kill(Some("r"));
+    machines.kill(Some("gateway"));
+    ["s", "t"].iter().for_each(|name| machines.start_server(name, "gateway"));
     machines.log_in();
     assert_eq!(
         (machines.lost_changes("alice"), machines.lost_changes("bob")),
@@ -417,10 +483,29 @@ fn cluster_is_rebuilt_from_bucket() {
     assert!(output.contains("invite"), "{output}");
 }
 
+/// A gateway that is prepared for a restore neither serves the running cluster nor is recorded as one of its gateways.
+fn assert_spare_gateway_is_isolated(machines: &mut Machines, address: Ipv4Addr) {
+    machines.add_for_restore("spare", address, address);
+    let record = fs::read(machines.dir().join("founded.json")).unwrap();
+    let record: Value = serde_json::from_slice(&record).unwrap();
+    assert_eq!(record["gateways"].as_array().unwrap().len(), NAMES.len());
+    machines.start_server("spare", "gateway");
+    wait_for("the spare gateway", || Ok(TcpStream::connect((address, 7420)).ok())).unwrap();
+    let response = tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let channel =
+            channel_to(&machines.dir().join("ca.pem"), &format!("{address}:7420"), "spare");
+        ClusterServiceClient::new(channel).get_descriptor(GetDescriptorRequest::default()).await
+    });
+    let status = response.unwrap_err();
+    assert_eq!(known_reason(&status), Some(Reason::PeerUnreachable), "{status:?}");
+}
+
 #[test]
 fn sole_survivor_recovers_with_two_signatures() {
     let mut machines = Machines::start_with_users();
     let file = machines.put("alice", "/alice/file", 1, 100_000);
+    let key = machines.ok("admin", "backup key backup.key");
+    machines.ok("admin", &format!("backup backup --to {} {CONFIG}", key.trim()));
     let other = machines.json("admin", "admin key other-admin");
     machines.admin(&format!("admin add {} --quorum 2", other["public_key"].as_str().unwrap()));
     machines.fails("member accept 0 --dir cluster", 1, "no restored member is waiting");
@@ -432,16 +517,24 @@ fn sole_survivor_recovers_with_two_signatures() {
     .unwrap();
     machines.kill(Some("metadata"));
     let restored = machines.json("admin", &format!("member restore {CONFIG}"));
+    // The survivor's volume has changes that the backup lacks.
+    let from_backup = format!("member restore {CONFIG} --from backup --key backup.key");
+    machines.fails(&from_backup, 18, "is or was a member's");
+    machines.kill(Some("three"));
+    let [first, _, third] = machines.addresses;
+    machines.add_for_restore("r", third, first);
     machines.start_server("one", "metadata");
+    machines.start_server("r", "storage");
 
     let code = code_of(&restored);
     machines.fails(
-        &format!("member accept {code} --dir cluster --proposal p"),
+        &format!("member accept {code} --replace-nodes --yes --dir cluster --proposal p"),
         16,
         "signed by 1 of 2",
     );
     machines.fails("admin sign p --admin-key other-admin --yes", 0, code);
     machines.admin("admin submit p");
+    machines.admin("layout apply");
     machines.wait_until_recovered(1);
     machines.log_in();
     assert!(machines.bytes("alice", "cat /alice/file") == file.1);
