@@ -100,7 +100,7 @@ fn keep(text: &str) -> Result<Duration, String> {
 }
 
 /// Drops `work` at SIGINT or SIGTERM, so that its temporary files are removed.
-async fn interruptible<T>(work: impl AsyncFnOnce(&Shutdown) -> Result<T>) -> Result<T> {
+pub(crate) async fn interruptible<T>(work: impl AsyncFnOnce(&Shutdown) -> Result<T>) -> Result<T> {
     let shutdown = Shutdown::new();
     shutdown.listen_for_signals().context("cannot listen for signals")?;
     match shutdown.token().run_until_cancelled(work(&shutdown)).await {

@@ -34,10 +34,13 @@ pub(crate) struct RestoreArgs {
     key: PathBuf,
     #[command(flatten)]
     machines: MachinesArgs,
-    /// Restore the state at a time, such as `3h` (ago) or `2026-12-01 14:00`, or at `chunks`: the latest state whose
-    /// chunks are in the backup
-    #[arg(long, value_name = "TIME", default_value = "chunks", value_parser = until_text)]
-    until: String,
+    /// Restore the state at a time, such as `3h` (ago) or `2026-12-01 14:00` [default: the latest state that the copy
+    /// of the chunks has reached]
+    #[arg(long, value_name = "TIME", value_parser = until_text)]
+    until: Option<String>,
+    /// Restore this set, as far as it can be read; `coffer backup verify` lists the sets
+    #[arg(long, value_name = "ID")]
+    set: Option<u64>,
     /// The directory that contains the administrator key [default: `secret` in --dir]
     #[arg(long = "admin-key", value_name = "DIR", env = "COFFER_ADMIN")]
     admin_key: Option<PathBuf>,
@@ -71,7 +74,9 @@ impl RestoreArgs {
 
     /// The options that select the state to restore.
     fn selection(&self) -> String {
-        format!("--until {}", shell_word(&self.until))
+        let until = shell_word(self.until.as_deref().unwrap_or("chunks"));
+        let set = self.set.map(|set| format!(" --set {set}")).unwrap_or_default();
+        format!("--until {until}{set}")
     }
 
     async fn restore(&self, console: &Console) -> Result<()> {

@@ -30,7 +30,7 @@ pub(crate) struct RestoreArgs {
     /// The member's configuration file
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Restore this backup to an empty volume: a directory, or s3://BUCKET/PREFIX
+    /// Restore this backup: a directory, or s3://BUCKET/PREFIX
     #[arg(long, value_name = "SOURCE", requires = "key")]
     from: Option<String>,
     /// The secret key file from `coffer backup key`

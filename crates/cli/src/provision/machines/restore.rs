@@ -77,6 +77,7 @@ pub(crate) struct RestoredState {
     /// The encoding of a [`Recovery`].
     pub(crate) nonce: [u8; 16],
     pub(crate) retention_ms: u64,
+    pub(crate) needed_chunks: u64,
 }
 
 /// The contents of `restore.json`.

@@ -427,7 +427,8 @@ fn cluster_is_rebuilt_from_bucket() {
     fs::rename(safe, machines.dir().join("secret")).unwrap();
     machines.addresses = new_addresses;
 
-    assert_eq!(machines.json("admin", &format!("{restore} --dry-run"))["machines"][0], "r");
+    let plan = machines.json("admin", &format!("{restore} --dry-run"))["plan"].take();
+    assert_eq!((&plan["chunks"]["missing_chunks"], &plan["losses"]), (&json!(0), &json!([])));
     machines.fails(&restore, 1, "pass --yes");
     assert_eq!(machines.kept_files(), ["secret"]);
     machines.interrupt(&confirmed, "reading the backup");
@@ -455,7 +456,10 @@ fn cluster_is_rebuilt_from_bucket() {
         machines.interrupt(&restore, "adding the metadata member of t");
     }
     let restored = machines.json("admin", &restore);
-    assert_eq!(restored["lost_chunks"], 0);
+    assert_eq!(
+        (&restored["revision"], &restored["lost_chunks"]),
+        (&plan["state"]["revision"], &json!(0))
+    );
     assert_eq!(machines.json("admin", &restore), restored);
     let status = machines.wait_until_recovered(3);
     assert_eq!(status["recovery"]["revision"], restored["revision"]);

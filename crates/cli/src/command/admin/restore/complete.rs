@@ -48,7 +48,9 @@ impl RestoreArgs {
         operator.wait_until_serving(progress.step < Step::ChunksRestored).await?;
         let mut lost_chunks = 0;
         if progress.step < Step::ChunksRestored {
-            lost_chunks = self.restore_chunks(&operator).await?;
+            if progress.state.needed_chunks > 0 {
+                lost_chunks = self.restore_chunks(&operator).await?;
+            }
             // While chunks are lost, each run looks for them again.
             if lost_chunks == 0 {
                 progress.advance(dir, Step::ChunksRestored)?;

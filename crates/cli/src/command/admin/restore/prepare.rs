@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use coffer_backup::{Backup, Destination, Until};
+use coffer_backup::{
+    Backup, BackupError, Depth, Destination, RestorePlan, Selection, Target, Until,
+};
 use coffer_client::{Administration, Authority, Endpoint, StateDir};
 use coffer_crypto::backup::BackupKey;
 use coffer_login::BackupSecret;
@@ -14,6 +16,7 @@ use coffer_metadata_raft::{Config, Restore, RestoredMember, read_config, running
 use coffer_model::descriptor::Descriptor;
 use coffer_model::id::ClusterId;
 use coffer_model::signing::Signer as _;
+use coffer_service::tls::read_certificates;
 use futures_util::future::join_all;
 use serde_json::json;
 use tokio::task::{block_in_place, spawn_blocking};
@@ -22,10 +25,11 @@ use tokio::time::timeout;
 use super::RestoreArgs;
 use crate::command::admin::accept::old_members_warning;
 use crate::command::admin::read_key;
+use crate::command::backup::plan::plan_text;
 use crate::command::backup::restore::until;
 use crate::command::backup::{key, source};
 use crate::context::Console;
-use crate::provision::bootstrap::{OPAQUE_FILE, Role};
+use crate::provision::bootstrap::{OPAQUE_FILE, Role, authority_file};
 use crate::provision::machines::record::Record;
 use crate::provision::machines::restore::{NewMachines, Progress, RestoredState, Staging, Step};
 use crate::ui::output::{self, log_time_text, size_text};
@@ -50,10 +54,9 @@ impl RestoreArgs {
         let dir = self.dir();
         let key_dir = self.admin_key.as_deref().unwrap_or(dir);
         let administrator = read_key(key_dir)?.public_key();
-        let (backup, key, _) = self.open_backup().await?;
-        let until = until(&self.until).map_err(|why| anyhow!(why))?;
-        let mut records = backup.records(until, &key).await?;
-        let cluster = records.cluster;
+        let (mut backup, key, _) = self.open_backup().await?;
+        let selection = self.select(&mut backup, &key).await?;
+        let (cluster, time) = (selection.cluster, selection.stop_time());
         let record = Record::load_for_restore(dir)?;
         ensure!(
             record.cluster.is_empty() || record.cluster == cluster.to_string(),
@@ -71,24 +74,29 @@ impl RestoreArgs {
         ensure!(config.data_dir.starts_with(&home), "unset the COFFER_METADATA__ variables");
         output::remark("reading the backup");
         let address = target.address(target.first(), Role::Metadata);
-        let time = if let Until::Time(time) = until { Some(time) } else { None };
         let mut restore =
             block_in_place(|| Restore::begin(config.clone(), cluster, Some(address), time))?;
-        source::replay(&mut records, &mut restore.replay).await?;
+        // Read every pack: the plan must not promise chunks that turn out to be damaged.
+        let plan = source::replay(selection, &mut restore.replay, Depth::Whole).await?;
         let restored = block_in_place(|| restore.finish())?;
 
-        let plan = plan_text(&restored, &target);
-        if self.dry_run {
-            console.show(&json!({ "revision": restored.summary.point.revision }), &plan);
-        } else {
-            output::remark(&plan);
+        self.show_plan(console, &plan, &restored, &target);
+        if !plan.chunks.has_packs && plan.chunks.needed_chunks > 0 {
+            let why = "the backup was made without --chunks, so it needs the old storage nodes; restore only the \
+                       metadata, with `coffer member restore`";
+            bail!(BackupError::NotFound(why.to_owned()));
         }
         ensure!(
             restored.descriptor.administrators.contains(&administrator),
             "the key in {} is not an administrator key in the restored state; pass another with --admin-key",
             key_dir.display()
         );
-        let authority = home.join("ca.pem");
+        let authority = authority_file(&home);
+        if !read_certificates(&authority)?.iter().any(|it| **it == restored.descriptor.authority) {
+            output::remark(
+                "warning: the CA in `secret` is not that of the restored state; users must log in with --ca",
+            );
+        }
         ensure_stopped(&config, &authority, cluster, &restored.descriptor, &record, &target)
             .await?;
         if self.dry_run {
@@ -101,6 +109,7 @@ impl RestoreArgs {
             descriptor_number: restored.descriptor.number,
             nonce: restored.recovery.nonce(),
             retention_ms: restored.summary.retention_ms,
+            needed_chunks: plan.chunks.needed_chunks,
         };
         let (source, selection) = (self.source.clone(), self.selection());
         let mut progress =
@@ -108,6 +117,68 @@ impl RestoreArgs {
         progress.commit(dir, staging)?;
         progress.install(dir)?;
         Ok(Some(progress))
+    }
+
+    async fn select<'a>(
+        &self,
+        backup: &'a mut Backup,
+        key: &'a BackupKey,
+    ) -> Result<Selection<'a>> {
+        let mut target = Target { until: Until::Chunks, set: self.set };
+        if let Some(text) = &self.until {
+            target.until = until(text).map_err(|why| anyhow!(why))?;
+        } else if matches!(backup.select(key, target).await, Err(BackupError::NotFound(_))) {
+            // No state has all its chunks. The plan says which are missing from the latest.
+            target.until = Until::End;
+        }
+        backup.select(key, target).await.map_err(source::with_advice)
+    }
+
+    fn show_plan(
+        &self,
+        console: &Console,
+        plan: &RestorePlan,
+        restored: &RestoredMember,
+        target: &NewMachines,
+    ) {
+        let RestoredMember { summary, descriptor, member, .. } = restored;
+        let names: Vec<_> = target.machines.iter().map(|it| it.name.as_str()).collect();
+        let mut lines = vec![
+            plan_text(plan),
+            format!(
+                "gives up  every change after {}, and all sessions",
+                log_time_text(plan.state.time_ms)
+            ),
+            format!(
+                "holds     {} files and directories, {} in all versions",
+                summary.inodes,
+                size_text(summary.bytes)
+            ),
+            format!(
+                "machines  {} replace the old members, and the old storage nodes that do not report",
+                names.join(", ")
+            ),
+        ];
+        if descriptor.quorum > 1 {
+            lines.push(format!(
+                "signers   {} administrators, for each new member",
+                descriptor.quorum
+            ));
+        }
+        lines.extend(old_members_warning(descriptor, member));
+        if self.dry_run {
+            let value = json!({
+                "plan": plan,
+                "inodes": summary.inodes,
+                "charged_bytes": summary.bytes,
+                "machines": names,
+                "old_members": descriptor.members.iter().map(|it| &it.address).collect::<Vec<_>>(),
+                "quorum": descriptor.quorum,
+            });
+            console.show(&value, &lines.join("\n"));
+        } else {
+            output::remark(&lines.join("\n"));
+        }
     }
 
     async fn confirm(&self) -> Result<()> {
@@ -124,32 +195,6 @@ impl RestoreArgs {
         ensure!(is_confirmed, "nothing was changed");
         Ok(())
     }
-}
-
-fn plan_text(restored: &RestoredMember, target: &NewMachines) -> String {
-    let RestoredMember { summary, descriptor, member, .. } = restored;
-    let time = log_time_text(summary.point.time.unix_ms());
-    let machines: Vec<_> =
-        target.machines.iter().map(|it| format!("{}={}", it.name, it.host)).collect();
-    let mut lines = vec![
-        format!(
-            "restores  revision {} of {time}: {} files and directories, {} in all versions",
-            summary.point.revision,
-            summary.inodes,
-            size_text(summary.bytes)
-        ),
-        format!("loses     every change after {time}, and all sessions"),
-        format!("machines  {}", machines.join(", ")),
-        "removes   the old members, and the old storage nodes that do not report".to_owned(),
-    ];
-    if descriptor.quorum > 1 {
-        lines.push(format!(
-            "needs     the signatures of {} administrators, once for each new member",
-            descriptor.quorum
-        ));
-    }
-    lines.extend(old_members_warning(descriptor, member));
-    lines.join("\n")
 }
 
 /// Fails if the cluster still responds, at an old member, a recorded gateway or a new machine.
