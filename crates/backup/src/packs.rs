@@ -146,10 +146,10 @@ impl<'a, S: Source> Packs<'a, S> {
         let packs = catalog.series.get(&series.id).map_or(&[][..], Vec::as_slice);
         let end = catalog.end_of_series(series.id).min(series.end);
         let gaps = gaps(packs.iter().filter(|pack| pack.is_intact()), 0, end);
-        // Only states before the tip can need a chunk that has been purged.
-        let has_earlier_states =
-            catalog.sets.range(series.id..).any(|(_, set)| !set.files().is_empty());
-        for &range in gaps.iter().filter(|_| has_earlier_states) {
+        // Only states from before a replacement can need a chunk that it lacks.
+        let mut sets = catalog.sets.range(series.id..).filter(|(_, set)| !set.files().is_empty());
+        let oldest_set = sets.next().map(|(id, _)| *id);
+        for &range in gaps.iter().filter(|_| oldest_set.is_some()) {
             self.record_loss(series.id, range, tip.point).await?;
         }
         let mut damaged_packs = Vec::new();
@@ -160,8 +160,14 @@ impl<'a, S: Source> Packs<'a, S> {
                     losses.any(|loss| loss.after < pack.until && pack.after < loss.until)
                 })
             };
-            // A pack that was rewritten without its purged chunks leaves no gap.
-            if has_earlier_states && !has_loss() {
+            // A pack that has been rewritten leaves no gap, but earlier sets still need it.
+            let is_needed = packs.iter().any(|other| {
+                other.is_intact()
+                    && other.after < pack.until
+                    && pack.after < other.until
+                    && oldest_set.is_some_and(|set| set < other.written_ms)
+            });
+            if is_needed && !has_loss() {
                 self.record_loss(series.id, (pack.after, pack.until), tip.point).await?;
             }
             // The readable part of a damaged pack may have the only copy of a purged chunk.

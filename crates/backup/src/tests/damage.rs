@@ -199,6 +199,15 @@ async fn pack_that_cannot_be_copied_again_stays_a_problem() {
                 files: 1
             }));
         }
+
+        // The loss ends with the set that needed the chunk.
+        let options = Options { keep: Duration::ZERO, ..fixture.options() };
+        for _ in 0..3 {
+            let inventory = &Inventory::new(fixture.author.clone());
+            Run { cluster: &cluster, inventory, options: &options }.once().await.unwrap();
+        }
+        assert!(fixture.problems().await.is_empty() && !pack.exists());
+        fixture.assert_restores(&[1, 3, 4]).await;
     }
 }
 
