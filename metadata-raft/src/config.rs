@@ -12,6 +12,8 @@ use coffer_service::tls::TlsFiles;
 const ENV_PREFIX: &str = "COFFER_METADATA";
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+/// Lets the other members and backups fetch a purge's Raft entries before they are erased.
+const KEEP_PURGED_MIN: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -52,6 +54,8 @@ pub struct Config {
     pub wait_until_named: bool,
     /// `audit.keep`: Retention of the cluster audit log, space permitting.
     pub audit_keep: Duration,
+    /// `keep_purged`: Time from a purge until this member erases the purged data from its disk. At least 10 seconds apply.
+    pub keep_purged: Duration,
     /// The `detection` table.
     pub detection: DetectionConfig,
     /// The `timing` table.
@@ -108,7 +112,7 @@ pub struct Timing {
     pub election_min: Duration,
     /// `timing.election_max`: Maximum election timeout. Greater than the minimum.
     pub election_max: Duration,
-    /// `timing.tick`: Maximum age of log time when a request arrives.
+    /// `timing.tick`: Maximum age of log time when a change arrives.
     pub tick: Duration,
     /// `timing.step_down`: How long a stopping leader waits for a successor.
     pub step_down: Duration,
@@ -159,6 +163,9 @@ impl Config {
             audit_keep: reader.table("audit", |audit| {
                 audit.duration_ms("keep", DAY_MS..=3650 * DAY_MS, 90 * DAY_MS)
             }),
+            keep_purged: reader
+                .duration_ms("keep_purged", 0..=365 * DAY_MS, 7 * DAY_MS)
+                .max(KEEP_PURGED_MIN),
             detection: reader.table("detection", read_detection),
             timing: reader.table("timing", read_timing),
             log: reader.table("log", |log| LogLimits {
@@ -265,6 +272,7 @@ mod tests {
         assert_eq!((config.timing, config.log), (Timing::STANDARD, LogLimits::STANDARD));
         assert!(!config.bootstrap && config.health_listen.is_none());
         assert_eq!(config.audit_keep, Duration::from_secs(90 * 86_400));
+        assert_eq!(config.keep_purged, Duration::from_secs(7 * 86_400));
         assert_eq!(config.detection.thresholds(), coffer_detect::Thresholds::STANDARD);
         assert_eq!(config.store_dir(), Path::new("data/raft"));
     }

@@ -216,6 +216,7 @@ impl MemberContext {
         match error {
             ProposeError::Busy => busy(),
             ProposeError::NotLeader(leader) => self.not_leader(leader),
+            ProposeError::NoQuorum => self.read_error_status(ReadError::Unconfirmed),
             ProposeError::Stopped => stopping(),
         }
     }

@@ -241,7 +241,7 @@ impl Running {
 
         let (removed, descriptor_at_start) = (CancellationToken::new(), opened.group.descriptor());
         tasks.spawn("certificates", Arc::clone(tls).watch(RELOAD_EVERY, tasks.token()));
-        parts.spawn_maintenance(&tasks);
+        parts.spawn_maintenance(&config, &tasks);
         if !is_simulated() {
             parts.spawn_audit(&config, tls, &tasks);
         }

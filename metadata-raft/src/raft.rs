@@ -3,6 +3,7 @@
 pub(crate) mod appends;
 pub(crate) mod confirmations;
 pub(crate) mod divergence;
+pub(crate) mod last_tick;
 pub(crate) mod leadership;
 pub(crate) mod network;
 pub(crate) mod proposer;

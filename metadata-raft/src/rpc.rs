@@ -9,5 +9,6 @@ pub(crate) mod directory;
 pub(crate) mod join;
 pub(crate) mod login;
 pub(crate) mod placement;
+mod polls;
 pub(crate) mod presence;
 pub(crate) mod serve;

@@ -42,7 +42,8 @@ const PROBING_REASONS: [&str; 12] = [
     "TOKEN_WRONG",
     "WRONG_TOKEN",
 ];
-const OVERLOAD_REASONS: [&str; 3] = ["BUSY", "OVERLOADED", "TOO_MANY_ATTEMPTS"];
+const OVERLOAD_REASONS: [&str; 4] =
+    ["BUSY", "OVERLOADED", "TOO_MANY_ATTEMPTS", "TOO_MANY_REJECTIONS"];
 
 /// One line of the audit log.
 #[derive(Clone, Debug, PartialEq, Eq)]

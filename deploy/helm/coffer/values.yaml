@@ -137,6 +137,8 @@ metadata:
   # Raft timing: `heartbeat`, `electionMin`, `electionMax`, `tick` and `stepDown` (camelCase, unlike the configuration
   # file), such as `heartbeat: 300ms`. Defaults suit one data centre.
   timing: {}
+  # Time from a purge until members erase the purged data from their volumes. Empty: 7d.
+  keepPurged: ""
   # Spread pods across nodes: `soft` (preferred), `hard` (required) or `none`.
   antiAffinity: soft
   # Pod labels.

@@ -20,8 +20,6 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::group::Group;
 use crate::cluster::member_channels::MemberChannels;
 
-/// Overall timeout for collecting clock readings.
-const READINGS_TIMEOUT: Duration = Duration::from_millis(300);
 /// Extra wait for the remaining members once a majority has replied. With all readings the median excludes outliers;
 /// with a bare majority it is the slowest clock.
 const STRAGGLERS_TIMEOUT: Duration = Duration::from_millis(40);
@@ -167,16 +165,17 @@ pub(crate) fn own_reading(group: &Group) -> ClockReading {
     ClockReading { member: group.me, time, signature }
 }
 
-/// Collects valid readings, sorted by member. `None` if no majority replies in time.
+/// Collects valid readings, sorted by member. `None` if no majority replies within `timeout`.
 pub(crate) async fn readings(
     group: &Arc<Group>,
     channels: &MemberChannels,
+    timeout: Duration,
 ) -> Option<Vec<ClockReading>> {
     let mut requests: FuturesUnordered<_> =
         group.others().iter().map(|member| fetch_reading(group, channels, member.id)).collect();
     let majority = group.descriptor().members.len() / 2 + 1;
     let mut readings = vec![own_reading(group)];
-    let mut deadline = Instant::now() + READINGS_TIMEOUT;
+    let mut deadline = Instant::now() + timeout;
     let mut is_deadline_shortened = false;
     loop {
         if readings.len() >= majority && !is_deadline_shortened {
@@ -191,6 +190,13 @@ pub(crate) async fn readings(
     }
     readings.sort_by_key(|reading| reading.member);
     (readings.len() >= majority).then_some(readings)
+}
+
+/// The time to which a tick with these readings advances the log: their lower median.
+pub(crate) fn tick_time(readings: &[ClockReading]) -> Option<LogTime> {
+    let mut times: Vec<LogTime> = readings.iter().map(|reading| reading.time).collect();
+    times.sort_unstable();
+    times.get(times.len().checked_sub(1)? / 2).copied()
 }
 
 /// Fetches and verifies one member's reading.

@@ -73,6 +73,7 @@ use crate::tasks::audit::{deliver, seal_each_minute};
 use crate::tasks::comparison::Comparisons;
 use crate::tasks::detection::{assess_weekly, exchange};
 use crate::tasks::election;
+use crate::tasks::erasure::Eraser;
 use crate::tasks::leader_tasks::LeaderTasks;
 use crate::tasks::membership::MembershipReconciler;
 use crate::tasks::probe::Prober;
@@ -115,6 +116,7 @@ pub(super) struct Consensus {
     pub(super) proposer: Proposer,
     store: Arc<Store>,
     recent: Arc<Recent>,
+    truncation: Truncation,
 }
 
 impl Consensus {
@@ -169,25 +171,26 @@ impl Consensus {
             context.old_gateways.note();
         }
         let store = Arc::clone(store);
-        let reads = Reads::start(
-            leadership.clone(),
-            channels.clone(),
-            Arc::clone(&store),
-            confirmations,
-            tasks,
-        );
         let batcher = Batcher {
-            leadership,
+            leadership: leadership.clone(),
             group: Arc::clone(group),
-            channels,
+            channels: channels.clone(),
             tick_every: config.timing.tick,
             installed: store.installed(),
         };
         let proposer = Proposer::start(batcher, tasks);
+        let reads = Reads::start(
+            leadership,
+            channels,
+            Arc::clone(&store),
+            confirmations,
+            proposer.clone(),
+            tasks,
+        );
         let truncation = Truncation { sent, raft: raft.clone(), log: log.clone(), policy };
-        tasks.spawn("log truncation", truncation.watch(tasks.token()));
+        tasks.spawn("log truncation", truncation.clone().watch(tasks.token()));
         tasks.spawn("higher votes", votes.step_down_for_each(raft, tasks.token()));
-        Ok((Self { context, reads, proposer, store, recent }, prepared))
+        Ok((Self { context, reads, proposer, store, recent, truncation }, prepared))
     }
 }
 
@@ -266,7 +269,7 @@ impl Components {
         config: &Config,
         prepared: Arc<PreparedCache>,
     ) -> Watched<Routes> {
-        let Consensus { context, reads, proposer, store, recent } = &self.consensus;
+        let Consensus { context, reads, proposer, store, recent, .. } = &self.consensus;
         let directory = Directory {
             context: context.clone(),
             reads: reads.clone(),
@@ -275,6 +278,7 @@ impl Components {
             listings: Arc::clone(&self.listings),
             positions: Arc::new(Positions::new(Arc::clone(&context.group))),
             recent: Arc::clone(recent),
+            rejections: Arc::default(),
             is_signing: Arc::default(),
         };
         let secret = self.login.opaque.backup_secret();
@@ -328,9 +332,17 @@ impl Components {
         self.observer.layer(services)
     }
 
-    /// Spawns garbage collection, indexing, integrity checks and the expiry of login state.
-    pub(super) fn spawn_maintenance(&self, tasks: &Shutdown) {
-        let Consensus { context, store, recent, .. } = &self.consensus;
+    /// Spawns erasure, garbage collection, indexing, integrity checks and the expiry of login state.
+    pub(super) fn spawn_maintenance(&self, config: &Config, tasks: &Shutdown) {
+        let Consensus { context, store, recent, truncation, .. } = &self.consensus;
+        let eraser = Eraser {
+            store: Arc::clone(store),
+            recent: Arc::clone(recent),
+            truncation: truncation.clone(),
+            prober: self.prober.clone(),
+            keep_purged: config.keep_purged,
+        };
+        tasks.spawn("erasure", eraser.watch(tasks.token()));
         tasks.spawn("garbage collection", collect_garbage(Arc::clone(store), tasks.token()));
         tasks.spawn("durable mark", sync_mark(Arc::clone(store), tasks.token()));
         tasks

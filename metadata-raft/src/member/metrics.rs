@@ -72,6 +72,14 @@ pub(crate) fn show(
     metrics.gauges("coffer_store_bytes", help, &[], move || {
         Sample::single(number(weak_store.upgrade().map_or(0, |store| store.bytes())))
     })?;
+    let weak_store = Arc::downgrade(store);
+    let help = "Age of the oldest purge whose data may still be on this member's disk; 0 if none";
+    metrics.gauges("coffer_erasure_pending_seconds", help, &[], move || {
+        let oldest = weak_store.upgrade().and_then(|store| store.purge_notes().next()?.ok());
+        Sample::single(number(
+            oldest.map_or(0, |note| unix_ms().saturating_sub(note.unix_ms) / 1000),
+        ))
+    })?;
     let help = "Latency of synced writes to the store";
     store.time_syncs(metrics.seconds("coffer_raft_fsync_seconds", help)?);
     Ok(())

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use coffer_join::volume::init_member;
 use coffer_login::SetupError;
-use coffer_metadata_core::{Command, query};
+use coffer_metadata_core::{Command, Table, query};
 use coffer_model::bundle::{BundleRejection, OpProof};
 use coffer_model::descriptor::{Descriptor, SignedDescriptor};
 use coffer_model::encoding::{decode, encode};
 use coffer_model::id::{ChunkId, MemberId};
-use coffer_model::log::SystemOp;
+use coffer_model::log::{LogBody, LogEntry, SystemOp};
 use coffer_model::op::Rejection;
 use coffer_model::session::CLOCK_SKEW_MS_MAX;
 use coffer_model::ticket::Ticket;
@@ -45,6 +45,7 @@ mod administrators;
 mod authentication;
 mod catch_up;
 mod failover;
+mod growth;
 mod integrity;
 mod join;
 mod kit;
@@ -61,6 +62,17 @@ fn rejection(status: &Status) -> BundleRejection {
     let reason = reason_of(status).unwrap();
     assert_eq!(reason.code, "BUNDLE_REJECTED");
     decode("rejection", &hex::decode(&reason.metadata["rejection"]).unwrap()).unwrap()
+}
+
+/// The number of ticks and of other entries in the operation log.
+fn ticks_and_others(store: &Arc<Store>) -> (usize, usize) {
+    let entries = View::of(store).rows(Table::Log, &[], usize::MAX).unwrap();
+    let is_tick = |entry: &[u8]| {
+        let entry: LogEntry = decode("log entry", entry).unwrap();
+        matches!(entry.body, LogBody::System(SystemOp::Tick { .. }))
+    };
+    let ticks = entries.iter().filter(|(_, entry)| is_tick(entry)).count();
+    (ticks, entries.len() - ticks)
 }
 
 fn follower_of(leader: usize) -> usize {

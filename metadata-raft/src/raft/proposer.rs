@@ -1,23 +1,25 @@
 //! Batches queued commands into Raft entries. Commands accumulate while earlier entries are in flight, and complete
 //! once their entry is committed and applied on this member.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coffer_metadata_core::{Command, Reply};
 use coffer_model::id::MemberId;
-use coffer_model::log::SystemOp;
+use coffer_model::log::{ClockReading, SystemOp};
+use coffer_model::time::LogTime;
 use coffer_service::process::shutdown::Shutdown;
 use openraft::error::ClientWriteError;
-use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::clock::readings;
+use crate::cluster::clock::{readings, tick_time};
 use crate::cluster::group::Group;
 use crate::cluster::member_channels::MemberChannels;
+use crate::raft::last_tick::{Freshness, LastTick};
 use crate::raft::leadership::Leadership;
 use crate::storage::types::{Proposal, Replies};
 
@@ -33,8 +35,10 @@ const ENTRY_BYTES_MAX: usize = 1 << 20;
 const IN_FLIGHT_ENTRIES_MAX: usize = 4;
 /// Grace period for the results of entries applied before a snapshot was installed.
 const SNAPSHOT_GRACE: Duration = Duration::from_secs(1);
-/// Maximum age of log time under a read-only workload.
-const IDLE_TICK_INTERVAL: Duration = Duration::from_secs(5);
+/// Timeout for the clock readings of a tick that its entry can do without.
+const READINGS_TIMEOUT: Duration = Duration::from_millis(300);
+/// Timeout for the clock readings of the first tick after a pause.
+const REQUIRED_READINGS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a proposal failed. The command may still be applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,6 +47,8 @@ pub(crate) enum ProposeError {
     Busy,
     /// This member is not the leader; holds the leader if known.
     NotLeader(Option<MemberId>),
+    /// Log time is outdated, and too few members sent their clock to advance it.
+    NoQuorum,
     Stopped,
 }
 
@@ -57,11 +63,12 @@ struct QueuedCommand {
 }
 
 /// Handle for proposing commands. Clones share the batcher.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Proposer {
     queue: mpsc::Sender<QueuedCommand>,
     bytes: Arc<Semaphore>,
-    last_tick_request: Arc<Mutex<Option<Instant>>>,
+    group: Arc<Group>,
+    last_tick: Arc<LastTick>,
     closed: Arc<AtomicBool>,
     aborted: CancellationToken,
 }
@@ -80,16 +87,17 @@ impl Proposer {
     /// Spawns the batcher, which runs until `shutdown`.
     pub(crate) fn start(batcher: Batcher, shutdown: &Shutdown) -> Self {
         let (queue, waiting) = mpsc::channel(QUEUE_LENGTH_MAX);
-        let task_shutdown = shutdown.clone();
+        let (group, last_tick) = (Arc::clone(&batcher.group), Arc::<LastTick>::default());
+        let (task_shutdown, task_tick) = (shutdown.clone(), Arc::clone(&last_tick));
         shutdown.spawn("batcher", async move {
             tokio::select! {
                 () = task_shutdown.cancelled() => {}
-                () = batcher.run(waiting, &task_shutdown) => {}
+                () = batcher.run(waiting, &task_tick, &task_shutdown) => {}
             }
         });
         let bytes = Arc::new(Semaphore::new(QUEUE_BYTES_MAX));
         let aborted = CancellationToken::new();
-        Self { queue, bytes, last_tick_request: Arc::default(), closed: Arc::default(), aborted }
+        Self { queue, bytes, group, last_tick, closed: Arc::default(), aborted }
     }
 
     /// Returns a callback for the queue's length and capacity that does not keep the batcher alive.
@@ -129,15 +137,24 @@ impl Proposer {
         self.wait(None, 0).await.map(|_| ())
     }
 
-    /// Requests a tick without waiting, at most once per `IDLE_TICK_INTERVAL`. Reads call this so that sessions expire even
-    /// without writes.
-    pub(crate) fn nudge_tick(&self) {
-        let mut nudged = self.last_tick_request.lock();
-        if nudged.is_none_or(|last| last.elapsed() >= IDLE_TICK_INTERVAL) {
-            *nudged = Some(Instant::now());
-            // If the queue is full, the queued commands advance log time anyway.
-            let _ = self.enqueue(None, 0);
-        }
+    /// Advances log time only if it is too old for the caller.
+    pub(crate) async fn refresh_time(&self, freshness: Freshness) -> Result<(), ProposeError> {
+        if self.is_time_fresh(freshness) { Ok(()) } else { self.tick().await }
+    }
+
+    /// Requests a tick without waiting, unless log time is recent enough for a user. Returns whether it did.
+    pub(crate) fn nudge_tick(&self) -> bool {
+        // If the queue is full, the queued commands advance log time anyway.
+        !self.is_time_fresh(Freshness::User) && self.enqueue(None, 0).is_ok()
+    }
+
+    /// The log time that a tick would set now; zero if this member has proposed none.
+    pub(crate) fn estimated_time(&self) -> LogTime {
+        self.last_tick.estimated_time()
+    }
+
+    fn is_time_fresh(&self, freshness: Freshness) -> bool {
+        self.last_tick.is_fresh(freshness, self.group.clock.unix_ms())
     }
 
     async fn wait(&self, command: Option<Command>, bytes: usize) -> Answer {
@@ -177,9 +194,14 @@ fn has_genesis(batch: &[QueuedCommand]) -> bool {
 }
 
 impl Batcher {
-    async fn run(self, mut queue: mpsc::Receiver<QueuedCommand>, shutdown: &Shutdown) {
+    async fn run(
+        self,
+        mut queue: mpsc::Receiver<QueuedCommand>,
+        last_tick: &Arc<LastTick>,
+        shutdown: &Shutdown,
+    ) {
         let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_ENTRIES_MAX));
-        let mut last_tick: Option<Instant> = None;
+        let mut tick_proposed_at: Option<Instant> = None;
         // A dequeued command that did not fit into the previous entry.
         let mut carried: Option<QueuedCommand> = None;
         loop {
@@ -197,24 +219,34 @@ impl Batcher {
                 fail_all(batch, error);
                 continue;
             }
+            let is_outdated = !last_tick.is_fresh(Freshness::User, self.group.clock.unix_ms());
             // Ticks before the genesis op have no effect, so its batch always needs a fresh tick.
-            let due = last_tick.is_none_or(|last| last.elapsed() >= self.tick_every);
-            let tick = if due || has_genesis(&batch) {
-                readings(&self.group, &self.channels).await
-            } else {
-                None
-            };
+            let is_due = is_outdated
+                || tick_proposed_at.is_none_or(|at| at.elapsed() >= self.tick_every)
+                || has_genesis(&batch);
+            // At an outdated log time, the batch could use sessions and shares that expired during the pause.
+            let is_required = is_outdated && self.voters_match_descriptor();
+            let timeout = if is_required { REQUIRED_READINGS_TIMEOUT } else { READINGS_TIMEOUT };
+            let tick =
+                if is_due { readings(&self.group, &self.channels, timeout).await } else { None };
             if tick.is_some() {
-                last_tick = Some(Instant::now());
+                tick_proposed_at = Some(Instant::now());
+            } else if is_required {
+                fail_all(batch, ProposeError::NoQuorum);
+                continue;
             }
-            self.send(
-                batch,
-                tick.map(|readings| SystemOp::Tick { readings }),
-                entry_permit,
-                shutdown,
-            )
-            .await;
+            self.send(batch, tick, last_tick, entry_permit, shutdown).await;
         }
+    }
+
+    /// Whether a Raft quorum is enough for a tick. During a membership change it may not be, and the group must keep
+    /// working, so that the change can be undone.
+    fn voters_match_descriptor(&self) -> bool {
+        let listed: BTreeSet<u64> =
+            self.group.descriptor().members.iter().map(|member| member.id.as_u64()).collect();
+        let metrics = self.leadership.raft.metrics();
+        let voters: BTreeSet<u64> = metrics.borrow().membership_config.voter_ids().collect();
+        voters == listed
     }
 
     /// The error to return if this member is not the leader.
@@ -227,10 +259,13 @@ impl Batcher {
     async fn send(
         &self,
         batch: Vec<QueuedCommand>,
-        tick: Option<SystemOp>,
+        readings: Option<Vec<ClockReading>>,
+        last_tick: &Arc<LastTick>,
         entry_permit: OwnedSemaphorePermit,
         shutdown: &Shutdown,
     ) {
+        let time = readings.as_deref().and_then(tick_time);
+        let tick = readings.map(|readings| SystemOp::Tick { readings });
         // Ticks have no effect before the genesis op, so in that batch the tick goes last.
         let (first, last) = if has_genesis(&batch) { (None, tick) } else { (tick, None) };
         let ticks = usize::from(first.is_some());
@@ -252,6 +287,7 @@ impl Batcher {
         installed.mark_unchanged();
         let sent = self.leadership.raft.client_write_ff(Proposal::new(&commands)).await;
         drop(commands);
+        let (group, last_tick) = (Arc::clone(&self.group), Arc::clone(last_tick));
         shutdown.spawn("entry", async move {
             let result = match sent {
                 Ok(written) => match unless_superseded(written, installed).await {
@@ -267,6 +303,9 @@ impl Batcher {
                 },
                 Err(_) => Err(ProposeError::Stopped),
             };
+            if let Some(time) = time.filter(|_| result.is_ok()) {
+                last_tick.record(time, group.clock.unix_ms());
+            }
             drop(entry_permit);
             deliver_replies(answers, ticks, result);
         });

@@ -187,8 +187,11 @@ impl Backups {
             let text = "this metadata member has not compared its state yet; try another member";
             return Err(status(Code::Unavailable, Reason::NotCompared, text, &[]));
         }
-        let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
+        let confirmed = self
+            .reads
+            .background_view()
+            .await
+            .map_err(|error| self.context.read_error_status(error))?;
         Ok(confirmed.into_view().0)
     }
 }

@@ -61,7 +61,7 @@ impl ClusterService for Cluster {
             self.context.old_gateways.note();
         }
         // Prefer a linearisable view, and fall back to the local state.
-        let view = match self.reads.view().await {
+        let view = match self.reads.background_view().await {
             Ok(confirmed) => confirmed.into_view().0,
             Err(_) => self.reads.local(),
         };
@@ -80,8 +80,11 @@ impl ClusterService for Cluster {
             let call = |to, request| async move { client(to).get_status(request).await };
             return self.context.forward(leader, request, call).await;
         }
-        let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
+        let confirmed = self
+            .reads
+            .background_view()
+            .await
+            .map_err(|error| self.context.read_error_status(error))?;
         let (cluster, nodes) = (self.clone(), Arc::clone(&self.nodes));
         let answer = reading(move || {
             let view = &confirmed.view;
@@ -128,7 +131,7 @@ impl ClusterService for Cluster {
             };
             Ok(pb::GetStatusResponse {
                 revision: query::revision(view).map_err(store_failed)?,
-                log_time_ms: query::log_time(view).map_err(store_failed)?.unix_ms(),
+                log_time_ms: confirmed.estimated_time().map_err(store_failed)?.unix_ms(),
                 members,
                 nodes: descriptor.nodes.iter().map(node_status).collect(),
                 waiting_nodes: cluster.waiting.nodes(&descriptor, now),

@@ -6,13 +6,14 @@ mod lookup;
 pub(crate) mod positions;
 pub(crate) mod proofs;
 pub(crate) mod queries;
+mod rejections;
 mod signed;
 
 use std::cell::OnceCell;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use coffer_metadata_core::{Command, Prepared, Reply, query};
+use coffer_metadata_core::{Command, Prepared, Reply, Table, Tables, query};
 use coffer_model::bundle::{Author, BundleRejection, Outcomes, SUBMISSION_BYTES_MAX};
 use coffer_model::encoding::encode;
 use coffer_model::op::Op;
@@ -31,6 +32,7 @@ use self::lookup::Lookup;
 use self::positions::Positions;
 use self::proofs::TicketIssuer;
 use self::queries::inode;
+use self::rejections::{Allowance, RejectionCosts, RejectionLimit};
 use crate::context::status::{invalid, query_error_status, stopping, store_failed};
 use crate::context::{MemberContext, Route, authorised, reading};
 use crate::raft::proposer::Proposer;
@@ -52,8 +54,16 @@ pub(crate) struct Directory {
     pub(crate) listings: Arc<Listings>,
     pub(crate) positions: Arc<Positions>,
     pub(crate) recent: Arc<Recent>,
+    pub(crate) rejections: Arc<RejectionLimit>,
     /// Set once signed answers are known to be enabled.
     pub(crate) is_signing: Arc<AtomicBool>,
+}
+
+/// A submission that may be proposed.
+struct Checked {
+    acts: Vec<AuditedAction>,
+    list_changes: Vec<ListChange>,
+    rejection_costs: RejectionCosts,
 }
 
 fn client(channel: Channel) -> DirectoryServiceClient<Channel> {
@@ -163,7 +173,6 @@ impl DirectoryService for Directory {
 
 impl Directory {
     async fn view(&self) -> Result<Confirmed, Status> {
-        self.proposer.nudge_tick();
         self.reads.view().await.map_err(|error| self.context.read_error_status(error))
     }
 
@@ -207,12 +216,12 @@ impl Directory {
         note: Note,
     ) -> Result<pb::SubmitResponse, Status> {
         let submission = Vec::from(message.submission);
-        let (acts, list_changes) = self.check(&submission, proof, &note).await?;
+        let checked = self.check(&submission, proof, &note).await?;
         // Spawned, because the change may be applied after the caller disconnects and must still be audited.
         let directory = self.clone();
         note.hold();
         let applied = tokio::spawn(async move {
-            let response = directory.apply(submission, acts, list_changes, &note).await;
+            let response = directory.apply(submission, checked, &note).await;
             note.release(response.is_ok());
             response
         });
@@ -222,12 +231,14 @@ impl Directory {
     async fn apply(
         &self,
         submission: Vec<u8>,
-        acts: Vec<AuditedAction>,
-        list_changes: Vec<ListChange>,
+        Checked { acts, list_changes, rejection_costs }: Checked,
         note: &Note,
     ) -> Result<pb::SubmitResponse, Status> {
         let failure = match self.proposer.propose(Command::Submission(submission)).await {
-            Ok(Reply::Bundle { outcomes, revision, repeated: _ }) => {
+            Ok(Reply::Bundle { outcomes, revision, repeated }) => {
+                if !repeated {
+                    self.charge(rejection_costs.allowance, rejection_costs.of(&outcomes)).await;
+                }
                 let acts = self.with_list_changes(acts, list_changes, &outcomes).await;
                 note.acts(acts::with_outcomes(acts, &outcomes));
                 let outcomes = encode(&outcomes).into();
@@ -241,6 +252,21 @@ impl Directory {
         };
         note.acts(acts::grouped(acts));
         Err(failure)
+    }
+
+    /// Charges the rejected ops of an applied bundle, whose author the state machine has authenticated.
+    async fn charge(&self, allowance: Allowance, cost: u32) {
+        if cost == 0 {
+            return;
+        }
+        // A rejected registration is not logged, and anyone can name any principal in one.
+        let (view, principal) = (self.reads.local(), allowance.principal);
+        let user = reading(move || {
+            view.get(Table::Principals, principal.as_bytes()).map_err(store_failed)
+        });
+        if user.await.is_ok_and(|user| user.is_some()) {
+            self.rejections.charge(allowance, cost);
+        }
     }
 
     /// Adds the principals that gained or lost access. Rejected ops are skipped, because they could reference an access
@@ -263,14 +289,14 @@ impl Directory {
         described.await.unwrap_or(acts)
     }
 
-    /// Rejects submissions that can never apply before they are proposed, and caches valid ones as prepared. Returns
-    /// their audited actions and access list changes.
+    /// Rejects submissions that can never apply before they are proposed, and caches valid ones as prepared. Waits
+    /// if too many of the author's ops were rejected.
     async fn check(
         &self,
         submission: &[u8],
         proof: Result<SessionProof, Status>,
         note: &Note,
-    ) -> Result<(Vec<AuditedAction>, Vec<ListChange>), Status> {
+    ) -> Result<Checked, Status> {
         if submission.len() > SUBMISSION_BYTES_MAX {
             let text = "a submission must be at most 4 MiB".to_owned();
             return Err(bundle_rejected(&BundleRejection::Malformed(text)));
@@ -281,36 +307,36 @@ impl Directory {
         } else {
             reading(move || Ok(Prepared::new(&cluster, Command::Submission(bytes)))).await?
         };
-        let (mut acts, mut list_changes) = (Vec::new(), Vec::new());
-        match &prepared {
-            Prepared::Submission(content) => {
-                let header = &content.0.header;
-                acts = acts::of_ops(&content.0.ops, &content.1);
-                note.add(|subject| subject.principal = Some(header.principal.to_string()));
-                let audit_rejection = || note.acts(acts::grouped(acts.clone()));
-                if let Author::Session(certificate) = header.author {
-                    note.add(|subject| {
-                        subject.session = Some(certificate.as_hash().to_string());
-                    });
-                    let proof = proof.inspect_err(|_| audit_rejection())?;
-                    if proof.certificate != certificate || proof.key != header.key {
-                        audit_rejection();
-                        return Err(bundle_rejected(&BundleRejection::Session));
-                    }
-                }
-                // Signed by the user's identity: record the session that it opens.
-                if let [Op::OpenSession { session }, ..] = content.0.ops.as_slice() {
-                    let opened = session.key.as_hash().to_string();
-                    note.add(|subject| subject.session = Some(opened));
-                }
-                self.context.disk_space.check(&content.0.ops).inspect_err(|_| audit_rejection())?;
-                list_changes = acts::list_changes(&content.0.ops, &content.1);
-            }
+        let (bundle, payloads) = match &prepared {
+            Prepared::Submission(content) => content.as_ref(),
             Prepared::Refused(rejection) => return Err(bundle_rejected(rejection)),
-            Prepared::System(_) => {}
+            Prepared::System(_) => return Err(invalid(Reason::Invalid, "not a submission")),
+        };
+        let (header, acts) = (&bundle.header, acts::of_ops(&bundle.ops, payloads));
+        note.add(|subject| subject.principal = Some(header.principal.to_string()));
+        let audit_rejection = || note.acts(acts::grouped(acts.clone()));
+        if let Author::Session(certificate) = header.author {
+            note.add(|subject| subject.session = Some(certificate.as_hash().to_string()));
+            let proof = proof.inspect_err(|_| audit_rejection())?;
+            if proof.certificate != certificate || proof.key != header.key {
+                audit_rejection();
+                return Err(bundle_rejected(&BundleRejection::Session));
+            }
         }
+        // Signed by the user's identity: record the session that it opens.
+        if let [Op::OpenSession { session }, ..] = bundle.ops.as_slice() {
+            let opened = session.key.as_hash().to_string();
+            note.add(|subject| subject.session = Some(opened));
+        }
+        self.context.disk_space.check(&bundle.ops).inspect_err(|_| audit_rejection())?;
+        let rejection_costs = RejectionCosts::new(bundle);
+        self.rejections
+            .admit(rejection_costs.allowance)
+            .await
+            .inspect_err(|_| audit_rejection())?;
+        let list_changes = acts::list_changes(&bundle.ops, payloads);
         self.prepared.insert(submission, prepared);
-        Ok((acts, list_changes))
+        Ok(Checked { acts, list_changes, rejection_costs })
     }
 }
 

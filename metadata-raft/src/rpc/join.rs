@@ -320,7 +320,8 @@ impl Join {
 
     async fn confirmed(&self) -> Result<View, Status> {
         let Cosigner { context, reads } = &self.cosigner;
-        let confirmed = reads.view().await.map_err(|error| context.read_error_status(error))?;
+        let confirmed =
+            reads.background_view().await.map_err(|error| context.read_error_status(error))?;
         Ok(confirmed.into_view().0)
     }
 

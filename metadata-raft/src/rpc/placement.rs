@@ -1,8 +1,8 @@
 //! Serves storage nodes' placement queries: which chunks they must hold, and which they may delete.
 
-use coffer_metadata_core::query;
 use coffer_metadata_core::recovery::is_purging_suspended;
 use coffer_metadata_core::state::Layouts;
+use coffer_metadata_core::{Tables, query};
 use coffer_model::encoding::encode;
 use coffer_model::hash::Hash;
 use coffer_model::id::{ChunkId, NodeId};
@@ -17,6 +17,7 @@ use tonic::{Code, Status};
 use crate::cluster::group::Group;
 use crate::context::status::{invalid, store_failed, tree_failed};
 use crate::raft::divergence::{Comparison, compare};
+use crate::raft::read_index::Confirmed;
 use crate::storage::store::View;
 
 /// Maximum rows per response.
@@ -31,10 +32,11 @@ pub(crate) fn layouts(view: &View) -> Result<Layouts, Status> {
 }
 
 pub(crate) fn feed(
-    view: &View,
+    confirmed: &Confirmed,
     node: NodeId,
     message: &pb::ReadFeedRequest,
 ) -> Result<pb::ReadFeedResponse, Status> {
+    let view = &confirmed.view;
     let layouts = layouts(view)?;
     let limit = limit(message.limit);
     let (rows, next, more) =
@@ -46,7 +48,7 @@ pub(crate) fn feed(
         // A position beyond the end of the feed comes from a diverged log.
         next: next.min(end),
         more,
-        log_time_ms: query::log_time(view).map_err(store_failed)?.unix_ms(),
+        log_time_ms: confirmed.estimated_time().map_err(store_failed)?.unix_ms(),
         ended_sessions,
         void_tickets,
     })
@@ -54,7 +56,7 @@ pub(crate) fn feed(
 
 /// Returns the indices of the sessions that are not open, and the ticket revocation times of the others.
 pub(crate) fn check_served_sessions(
-    view: &View,
+    view: &impl Tables,
     sessions: &[pb::ServedSession],
 ) -> Result<(Vec<u32>, Vec<pb::VoidTickets>), Status> {
     let (mut ended, mut void) = (Vec::new(), Vec::new());
@@ -82,10 +84,11 @@ pub(crate) fn check_served_sessions(
 }
 
 pub(crate) fn rows(
-    view: &View,
+    confirmed: &Confirmed,
     node: NodeId,
     message: &pb::ReadRowsRequest,
 ) -> Result<pb::ReadRowsResponse, Status> {
+    let view = &confirmed.view;
     let layouts = layouts(view)?;
     let after = match message.after_chunk.as_ref() {
         [] => None,
@@ -97,20 +100,20 @@ pub(crate) fn rows(
     Ok(pb::ReadRowsResponse {
         rows: rows.iter().map(row).collect(),
         next_chunk: next.map(|chunk| chunk.as_bytes().to_vec().into()).unwrap_or_default(),
-        log_time_ms: query::log_time(view).map_err(store_failed)?.unix_ms(),
+        log_time_ms: confirmed.estimated_time().map_err(store_failed)?.unix_ms(),
         feed_position: query::feed_position(view).map_err(store_failed)?,
         layout_version: layouts.current().version(),
     })
 }
 
 /// Signs a release for the chunks that a node need not keep. The local state suffices, because the node needs releases
-/// from a majority.
+/// from a majority. Also returns whether the release lists any chunk.
 pub(crate) fn release(
     view: &View,
     group: &Group,
     node: NodeId,
     message: &pb::ReleaseChunksRequest,
-) -> Result<pb::ReleaseChunksResponse, Status> {
+) -> Result<(pb::ReleaseChunksResponse, bool), Status> {
     if message.chunk_ids.len() > RELEASE_CHUNKS_MAX {
         return Err(invalid(Reason::TooManyChunks, "at most 4096 chunks are allowed per call"));
     }
@@ -130,13 +133,12 @@ pub(crate) fn release(
         _ => query::releasable(view, &layouts(view)?, node, &requested).map_err(store_failed)?,
     };
     let time = query::log_time(view).map_err(store_failed)?;
+    let has_chunks = !chunks.is_empty();
     let release = Release { member: group.me, node, time, chunks };
     let release = encode(&release);
     let signature = group.identity.sign(Domain::Release, &group.cluster(), &release);
-    Ok(pb::ReleaseChunksResponse {
-        release: release.into(),
-        signature: signature.as_bytes().to_vec().into(),
-    })
+    let signature = signature.as_bytes().to_vec().into();
+    Ok((pb::ReleaseChunksResponse { release: release.into(), signature }, has_chunks))
 }
 
 fn limit(requested: u32) -> usize {

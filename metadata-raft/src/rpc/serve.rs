@@ -13,6 +13,7 @@ use coffer_model::id::{ChunkId, InodeId, MemberId, NodeId};
 use coffer_model::log::{NodeReport, SystemOp};
 use coffer_model::share::ShareProof;
 use coffer_model::signing::{Domain, Signature};
+use coffer_model::time::LogTime;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
 use coffer_proto::internal::member_service_server::{MemberService, MemberServiceServer};
 use coffer_proto::internal::snapshot_service_server::SnapshotServiceServer;
@@ -38,6 +39,7 @@ use crate::cluster::nodes::{ADDRESS_BYTES_MAX, Condition, FAULT_BYTES_MAX, Nodes
 use crate::context::status::{invalid, stopping, store_failed, tree_failed};
 use crate::context::{MemberContext, Route, reading};
 use crate::raft::divergence::{Comparison, compare, newest};
+use crate::raft::last_tick::Freshness;
 use crate::raft::proposer::Proposer;
 use crate::raft::read_index::Reads;
 use crate::rpc::acts::LOSE_CHUNK;
@@ -48,6 +50,7 @@ use crate::rpc::join::{Cosigner, ReplacementRequest};
 use crate::rpc::login::Login;
 use crate::rpc::login::throttle::LoginThrottle;
 use crate::rpc::placement;
+use crate::rpc::polls::view_for_sessions;
 use crate::storage::codec::{
     decode_append, decode_vote_request, encode_append_answer, encode_vote_answer,
 };
@@ -244,11 +247,14 @@ impl MemberService for Internal {
             return self.context.forward(leader, request, call).await;
         }
         let message = request.into_inner();
-        let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
+        let confirmed = self
+            .reads
+            .background_view()
+            .await
+            .map_err(|error| self.context.read_error_status(error))?;
         let (mark, known_descriptor) = (message.mark.clone(), message.descriptor_number);
         // Compare against a confirmed view, because a stale one could lack the marked entry.
-        let (logged, other_log) = reading(move || {
+        let (logged, other_log, time) = reading(move || {
             let view = &confirmed.view;
             // Ignore the log mark of a node that has not learnt of the latest recovery: it will discard the mark.
             let is_of_timeline =
@@ -257,7 +263,8 @@ impl MemberService for Internal {
                 Some(mark) => compare(view, mark).map_err(tree_failed)? != Comparison::Same,
                 None => false,
             };
-            Ok((query::nodes(view).map_err(store_failed)?, other_log))
+            let time = confirmed.estimated_time().map_err(store_failed)?;
+            Ok((query::nodes(view).map_err(store_failed)?, other_log, time))
         })
         .await?;
         if other_log {
@@ -296,10 +303,6 @@ impl MemberService for Internal {
             status(Code::FailedPrecondition, Reason::StaleReport, text, &facts)
         })?;
         self.audit_lost_chunks(&message.lost_chunk_ids).await;
-        if message.surplus_chunks > 0 {
-            // Surplus chunks can be released only as log time advances.
-            self.proposer.nudge_tick();
-        }
         if needs_logging {
             tracing::info!(node = %report.node, address = report.address, "a storage node reported");
             let op = SystemOp::NodeReport { report: message.report.to_vec(), signature };
@@ -308,7 +311,8 @@ impl MemberService for Internal {
         }
         let (view, nodes) = (self.reads.local(), Arc::clone(&self.nodes));
 
-        let answer = reading(move || report_response(&view, &nodes, known_descriptor)).await?;
+        let answer =
+            reading(move || report_response(&view, &nodes, known_descriptor, time)).await?;
         Ok(Response::new(pb::ReportNodeResponse { other_log, ..answer }))
     }
 
@@ -318,10 +322,13 @@ impl MemberService for Internal {
     ) -> Result<Response<pb::ReadRowsResponse>, Status> {
         let node = self.authorised_node(&request, &request.get_ref().node_id)?;
         self.context.here()?;
-        let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
+        let confirmed = self
+            .reads
+            .background_view()
+            .await
+            .map_err(|error| self.context.read_error_status(error))?;
         let message = request.into_inner();
-        let answer = reading(move || placement::rows(&confirmed.view, node, &message));
+        let answer = reading(move || placement::rows(&confirmed, node, &message));
         Ok(Response::new(answer.await?))
     }
 
@@ -345,8 +352,11 @@ impl MemberService for Internal {
         let op = SystemOp::ShareProof { proof: message.proof.to_vec(), signature };
         let reply = self.proposer.propose(Command::System(op)).await;
         reply.map_err(|error| self.context.propose_error_status(error))?;
-        let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
+        let confirmed = self
+            .reads
+            .background_view()
+            .await
+            .map_err(|error| self.context.read_error_status(error))?;
         reading(move || {
             let known = query::proofs(&confirmed.view).map_err(store_failed)?;
             if known.contains(&proof) {
@@ -369,8 +379,13 @@ impl MemberService for Internal {
         self.context.here()?;
         let (view, group) = (self.reads.local(), Arc::clone(&self.context.group));
         let message = request.into_inner();
-        let answer = reading(move || placement::release(&view, &group, node, &message));
-        Ok(Response::new(answer.await?))
+        let (answer, has_chunks) =
+            reading(move || placement::release(&view, &group, node, &message)).await?;
+        if has_chunks && self.context.leadership.is_mine() {
+            // The node deletes a chunk only once log time is past its receipts, and asks again until then.
+            self.proposer.nudge_tick();
+        }
+        Ok(Response::new(answer))
     }
 
     async fn get_core_version(
@@ -478,15 +493,15 @@ impl MemberService for Internal {
         if !self.context.leadership.is_mine() {
             return Err(self.context.not_leader(None));
         }
-        // Follower reads advance log time like local ones.
-        self.proposer.nudge_tick();
-        self.reads
-            .confirm_for(true)
-            .await
-            .map_err(|error| self.context.read_error_status(error))?;
+        // Followers of earlier releases do not tell polls from users' reads.
+        let freshness =
+            if request.get_ref().is_background { Freshness::Background } else { Freshness::User };
+        let confirmed = self.reads.confirm_for(freshness, true).await;
+        let time = confirmed.map_err(|error| self.context.read_error_status(error))?;
         let applied = self.context.leadership.raft.metrics().borrow().last_applied;
         Ok(Response::new(pb::GetReadIndexResponse {
             applied_index: applied.map_or(0, |applied| applied.index),
+            estimated_time_ms: time.unix_ms(),
         }))
     }
 
@@ -496,10 +511,10 @@ impl MemberService for Internal {
     ) -> Result<Response<pb::ReadFeedResponse>, Status> {
         let node = self.authorised_node(&request, &request.get_ref().node_id)?;
         self.context.here()?;
-        let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
         let message = request.into_inner();
-        let answer = reading(move || placement::feed(&confirmed.view, node, &message));
+        let confirmed =
+            view_for_sessions(&self.context, &self.reads, message.sessions.clone()).await?;
+        let answer = reading(move || placement::feed(&confirmed, node, &message));
         Ok(Response::new(answer.await?))
     }
 }
@@ -576,6 +591,7 @@ fn report_response(
     view: &View,
     nodes: &Nodes,
     known_descriptor: u64,
+    time: LogTime,
 ) -> Result<pb::ReportNodeResponse, Status> {
     let now = Instant::now();
     let address = |report: NodeReport| pb::NodeAddress {
@@ -587,7 +603,7 @@ fn report_response(
     let mut layouts = layouts.map(|layouts| layouts.signed).unwrap_or_default().into_iter();
     let descriptors = query::successors(view, known_descriptor).map_err(store_failed)?;
     Ok(pb::ReportNodeResponse {
-        log_time_ms: query::log_time(view).map_err(store_failed)?.unix_ms(),
+        log_time_ms: time.unix_ms(),
         layout: layouts.next().unwrap_or_default().into(),
         nodes: query::nodes(view).map_err(store_failed)?.into_iter().map(address).collect(),
         former_layouts: layouts.map(Into::into).collect(),

@@ -233,6 +233,15 @@ pub(crate) fn decode_generation(bytes: &[u8]) -> Result<u64, Malformed> {
     parse("generation", bytes)
 }
 
+/// Encodes the time of a purge note.
+pub(crate) fn encode_purge_time(unix_ms: u64) -> Vec<u8> {
+    versioned(&unix_ms)
+}
+
+pub(crate) fn decode_purge_time(bytes: &[u8]) -> Result<u64, Malformed> {
+    parse("time of a purge", bytes)
+}
+
 /// Encodes the empty value of a flag key, whose presence alone is significant.
 pub(crate) fn encode_flag() -> Vec<u8> {
     versioned(&())

@@ -11,17 +11,19 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, LazyLock};
 use std::thread;
 
-use coffer_metadata_core::{Command, CoreError, Overlay, Prepared, Reply, apply};
+use coffer_metadata_core::{Command, CoreError, Overlay, Prepared, Reply, apply, query};
 #[cfg(test)]
 use coffer_metadata_core::{Table, Tables};
 use coffer_model::bundle::submission_hash;
 use coffer_model::hash::Hash;
 use coffer_model::id::{ClusterId, MemberId};
+use coffer_model::log::SystemOp;
 use openraft::storage::RaftStateMachine;
 use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
 use parking_lot::Mutex;
 use rocksdb::WriteBatch;
 
+use crate::cluster::clock::unix_ms;
 #[cfg(test)]
 use crate::member::simulation::{self, Flaw, forget_tombstones, has_flaw};
 use crate::storage::codec::{decode_log_id, decode_membership, encode_log_id, encode_membership};
@@ -224,7 +226,14 @@ fn apply_entry(
 ) -> Result<Replies, StorageError> {
     let mut tables = Overlay::new(store);
     let mut replies: Vec<Reply> = Vec::new();
+    let mut has_purged = false;
     for command in commands {
+        has_purged |= matches!(
+            command,
+            Prepared::System(
+                SystemOp::Purge { .. } | SystemOp::Prune { .. } | SystemOp::Collect { .. }
+            )
+        );
         #[cfg(test)]
         forget_repeats(&mut tables);
         #[cfg(test)]
@@ -239,6 +248,12 @@ fn apply_entry(
             StorageError::from(StorageIOError::apply(log_id, AnyError::new(&error)))
         })?;
         replies.push(reply);
+    }
+    if has_purged {
+        let time = query::log_time(&tables)
+            .map_err(|error| StorageIOError::apply(log_id, AnyError::new(&error)))?;
+        // Log time is right on a member that applies the entry late, and the clock if log time has run ahead.
+        store.put_purge_note(&mut batch, log_id.index, time.unix_ms().min(unix_ms()));
     }
     store.put_changes(&mut batch, tables.into_changes());
     store.put_meta(&mut batch, Meta::Applied, &encode_log_id(Some(&log_id)));

@@ -13,6 +13,8 @@ use crate::storage::store::{Store, View};
 
 /// Clients check an answer within seconds. Each view pins data against compaction until it expires.
 const VIEW_TTL: Duration = Duration::from_secs(60);
+/// The same for views that hold up an erasure.
+const ERASED_VIEW_TTL: Duration = Duration::from_secs(10);
 /// Costs about 20 MiB, and covers more than ten seconds at the highest write rate.
 const VIEWS_MAX: usize = 1 << 15;
 
@@ -42,8 +44,30 @@ impl Recent {
 
     /// Drops the views that were superseded too long ago.
     pub(crate) fn sweep(&self) {
+        self.drop_superseded(VIEW_TTL, Instant::now());
+    }
+
+    /// Releases the views that were taken before `instant` as soon as cross-checks can do without them. The latest is
+    /// never superseded in an idle cluster, so it is replaced by a new view of the same revision.
+    pub(crate) fn release_before(
+        &self,
+        instant: Instant,
+        store: &Arc<Store>,
+    ) -> Result<(), TableError> {
+        let view = Arc::new(View::of(store));
+        let revision = query::revision(&*view)?;
+        if let Some(last) = self.0.lock().back_mut().filter(|last| last.revision == revision) {
+            last.view = view;
+        }
+        self.drop_superseded(ERASED_VIEW_TTL, instant);
+        Ok(())
+    }
+
+    /// Drops the views from up to `taken_until` that were superseded more than `ttl` ago.
+    fn drop_superseded(&self, ttl: Duration, taken_until: Instant) {
         let mut views = self.0.lock();
-        let expired = views.partition_point(|it| it.since.elapsed() > VIEW_TTL).saturating_sub(1);
+        let superseded = views.partition_point(|it| it.since.elapsed() > ttl).saturating_sub(1);
+        let expired = superseded.min(views.partition_point(|it| it.since <= taken_until));
         let count = expired.max(views.len().saturating_sub(VIEWS_MAX));
         let dropped: Vec<RetainedView> = views.drain(..count).collect();
         // Unlock before dropping the views, because releasing one takes the database's lock.

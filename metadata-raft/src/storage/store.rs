@@ -15,6 +15,8 @@
 //! A failed write poisons the store, because the disk's contents are then unknown: writes stop, the member exits and
 //! the next start recovers. A failed read does the same, since the other members still have the data.
 
+mod compaction;
+mod erasure;
 mod failure;
 mod first_keys;
 mod mark;
@@ -26,7 +28,8 @@ mod tree;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use coffer_metadata_core::state::{CORE_VERSION_MAX, meta as core_meta};
@@ -35,21 +38,21 @@ use coffer_metadata_core::{Table, TableError, Tables};
 use coffer_model::encoding::{Malformed, decode, encode};
 use coffer_model::id::{ClusterId, MemberId};
 use coffer_service::observe::metrics::Histogram;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rocksdb::{
-    BottommostLevelCompaction, BoundColumnFamily, Cache, ColumnFamilyDescriptor, CompactOptions,
-    DBWithThreadMode, Direction, IteratorMode, MultiThreaded, ReadOptions, SnapshotWithThreadMode,
-    WriteBatch, WriteOptions,
+    BoundColumnFamily, Cache, ColumnFamilyDescriptor, DBWithThreadMode, Direction, IteratorMode,
+    MultiThreaded, ReadOptions, SnapshotWithThreadMode, WriteBatch, WriteOptions,
 };
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+pub(crate) use self::erasure::ErasureError;
 use self::failure::Failure;
 pub(crate) use self::failure::Poison;
 pub use self::failure::StoreError;
 use self::first_keys::FirstKeys;
 use self::mark::DurableMark;
-use self::options::{block_cache, column_options, database_options, has_large_values};
+use self::options::{block_cache, column_options, database_options};
 pub(crate) use self::staging::Staging;
 pub(crate) use self::tree::{INDEX_STEP, TreeError};
 use crate::storage::codec::{decode_generation, decode_log_id, encode_flag};
@@ -59,10 +62,6 @@ const FORMAT_VERSION: u16 = 2;
 /// The oldest readable version. It had no generations and never purged entries, so upgrading it only takes updating the
 /// version number.
 const FORMAT_VERSION_MIN: u16 = 1;
-/// A column family's blob files are rewritten once more than `1 / BLOB_GARBAGE_DIVISOR` of their bytes are garbage.
-const BLOB_GARBAGE_DIVISOR: u64 = 2;
-/// Smaller blob files are not worth collecting.
-const BLOB_FILES_BYTES_MIN: u64 = if cfg!(test) { 1 << 20 } else { 64 << 20 };
 /// How long to wait for an index to be applied. Raft purges right after handing over a snapshot, whose installation is
 /// one write, so anything longer is a hang.
 const APPLIED_TIMEOUT: Duration = Duration::from_secs(30);
@@ -92,6 +91,9 @@ mod key {
     pub(super) const GENERATION: &[u8] = b"generation";
     pub(super) const CATCHING_UP: &[u8] = b"catching_up";
     pub(super) const RESTORED: &[u8] = b"restored";
+    pub(super) const NOTES_PURGES: &[u8] = b"notes_purges";
+    /// Followed by a Raft index.
+    pub(super) const PURGE_NOTE: &[u8] = b"erase/";
 }
 
 /// A key in the Raft metadata column family.
@@ -135,6 +137,12 @@ pub(crate) struct Store {
     applied: watch::Sender<Option<u64>>,
     /// The number of snapshots installed.
     installed: watch::Sender<u64>,
+    /// Alive while a snapshot is staged. Held while the other generation is dropped.
+    staging: Mutex<Weak<Columns>>,
+    /// Held during manual compactions, which change the options of their column family.
+    compacting: Mutex<()>,
+    /// Set once compactions are cancelled, which they do not report.
+    is_closing: AtomicBool,
     first_keys: FirstKeys,
     tree_nodes: tree::NodeCache,
     /// Sync latency histogram, once registered.
@@ -145,7 +153,7 @@ pub(crate) struct Store {
     pub(crate) outdated: OnceLock<String>,
     /// Injects write failures in tests.
     #[cfg(test)]
-    pub(crate) fault: parking_lot::Mutex<Option<WriteFault>>,
+    pub(crate) fault: Mutex<Option<WriteFault>>,
 }
 
 /// The column families of one generation of the tables.
@@ -260,13 +268,16 @@ impl Store {
             columns: RwLock::new(Columns::of(0)),
             applied: watch::Sender::new(None),
             installed: watch::Sender::new(0),
+            staging: Mutex::default(),
+            compacting: Mutex::default(),
+            is_closing: AtomicBool::new(false),
             first_keys: FirstKeys::default(),
             tree_nodes: tree::node_cache(),
             syncs: OnceLock::new(),
             poison: Poison::default(),
             outdated: OnceLock::new(),
             #[cfg(test)]
-            fault: parking_lot::Mutex::new(None),
+            fault: Mutex::new(None),
         };
         store.claim(path, cluster, member)?;
         let generation = store.meta(Meta::Generation, decode_generation)?.unwrap_or(0);
@@ -284,6 +295,7 @@ impl Store {
         *store.columns.write() = columns;
         let applied = store.meta(Meta::Applied, decode_log_id)?.flatten();
         store.applied.send_replace(applied.map(|id| id.index));
+        store.note_earlier_purges()?;
         Ok(Arc::new(store))
     }
 
@@ -385,50 +397,9 @@ impl Store {
         self.guarded(|| self.db.delete_file_in_range_cf(&log, from, to).map_err(Failure::from))
     }
 
-    /// Rewrites the blob files of column families with too much garbage ([`BLOB_GARBAGE_DIVISOR`]). Takes as long as
-    /// writing the live data, and occupies one of the two compaction threads.
-    ///
-    /// RocksDB's automatic blob collection either copies values on every compaction, which defeats key-value
-    /// separation, or looks only at the oldest files.
-    ///
-    /// Returns false if a rewrite freed nothing, for example for lack of disk space.
-    pub(crate) fn collect_garbage(&self) -> Result<bool, StoreError> {
-        let mut was_ineffective = false;
-        let names = self.columns.read().names.clone();
-        for name in names.iter().filter(|name| has_large_values(name)) {
-            let Some(column) = self.db.cf_handle(name) else { continue };
-            let bytes = |property: &str| {
-                let value = self.db.property_int_value_cf(&column, property);
-                value.map(Option::unwrap_or_default).map_err(|error| damaged("a size", error))
-            };
-            let (garbage, all) = (bytes(BLOB_GARBAGE_BYTES)?, bytes(BLOB_FILE_BYTES)?);
-            if all < BLOB_FILES_BYTES_MIN || garbage <= all / BLOB_GARBAGE_DIVISOR {
-                continue;
-            }
-            self.check_not_poisoned()?;
-            // Setting options fails on a table that a snapshot has replaced meanwhile, which needs no collection.
-            let collect = |enabled| {
-                self.db.set_options_cf(&column, &[("enable_blob_garbage_collection", enabled)])
-            };
-            tracing::info!(table = name, garbage, all, "rewriting blob files");
-            if collect("true").is_err() {
-                continue;
-            }
-            let mut options = CompactOptions::default();
-            options.set_exclusive_manual_compaction(false);
-            options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-            self.db.compact_range_cf_opt(&column, None::<&[u8]>, None::<&[u8]>, &options);
-            if let Err(error) = collect("false") {
-                tracing::debug!(table = name, %error, "cannot disable blob garbage collection");
-            }
-            let still_exists = self.db.cf_handle(name).is_some();
-            was_ineffective |= still_exists && bytes(BLOB_GARBAGE_BYTES)? >= garbage;
-        }
-        Ok(!was_ineffective)
-    }
-
     /// Cancels flushes and compactions, so that closing does not wait for them.
     pub(crate) fn cancel_background_work(&self) {
+        self.is_closing.store(true, Ordering::SeqCst);
         self.db.cancel_all_background_work(false);
     }
 
@@ -522,15 +493,28 @@ impl Store {
 
     /// Prepares the staging tables for a snapshot, removing any leftovers. Only one snapshot may be staged at a time.
     pub(crate) fn begin_staging(self: &Arc<Self>) -> Result<Staging, StoreError> {
-        self.drop_other_generation()?;
-        let next = self.next_columns();
+        let mut staging = self.staging.lock();
+        self.drop_other_columns()?;
+        let next = Arc::new(self.next_columns());
         self.create_columns(&next)?;
+        *staging = Arc::downgrade(&next);
         Ok(Staging { store: Arc::clone(self), columns: next })
     }
 
     /// Drops the other generation's rows. Empty tables are kept for the next snapshot, because creating and dropping
     /// column families is slow.
     pub(crate) fn drop_other_generation(&self) -> Result<(), StoreError> {
+        let _staging = self.staging.lock();
+        self.drop_other_columns()
+    }
+
+    /// Drops the rows of a snapshot whose transfer was interrupted.
+    fn drop_abandoned_staging(&self) -> Result<(), StoreError> {
+        let staging = self.staging.lock();
+        if staging.strong_count() == 0 { self.drop_other_columns() } else { Ok(()) }
+    }
+
+    fn drop_other_columns(&self) -> Result<(), StoreError> {
         // Held so that the generations cannot swap meanwhile.
         let columns = self.columns.read();
         for name in columns.next().names {

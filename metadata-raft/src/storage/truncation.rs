@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::config::LogLimits;
 use crate::storage::log::LogStore;
-use crate::storage::types::Raft;
+use crate::storage::types::{LogId, Raft};
 
 /// While a snapshot is being sent, the log may grow to this multiple of its limits to keep the entries after it. A busy
 /// group would otherwise have to send one snapshot after another.
@@ -204,6 +204,7 @@ impl SentSnapshots {
 }
 
 /// The log compaction task.
+#[derive(Clone)]
 pub(crate) struct Truncation {
     pub(crate) sent: SentSnapshots,
     pub(crate) raft: Raft,
@@ -255,6 +256,18 @@ impl Truncation {
         else {
             return;
         };
+        self.truncate(upto, applied).await;
+    }
+
+    /// Requests the removal of the entries up to `upto`, unless the receiver of a snapshot still needs some of them.
+    pub(crate) async fn truncate_through(&self, upto: u64) {
+        let Some(applied) = self.raft.metrics().borrow().last_applied else { return };
+        if upto <= applied.index && self.sent.first().is_none_or(|sent| upto <= sent) {
+            self.truncate(upto, applied).await;
+        }
+    }
+
+    async fn truncate(&self, upto: u64, applied: LogId) {
         // Raft purges only entries that a snapshot covers.
         if self.raft.trigger().snapshot().await.is_err() {
             return;

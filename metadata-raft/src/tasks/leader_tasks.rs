@@ -1,5 +1,5 @@
 //! The leader's background work: raises the core version once all members support it, migrates names removed before
-//! core version 5, and purges expired history ([`super::retention`]).
+//! core version 5, ticks hourly while idle, and purges expired history ([`super::retention`]).
 //!
 //! No progress is stored separately: a new leader derives the remaining work from the state.
 
@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::context::MemberContext;
+use crate::raft::last_tick::Freshness;
 use crate::raft::proposer::Proposer;
 use crate::raft::read_index::Reads;
 use crate::tasks::retention::Retention;
@@ -43,8 +44,7 @@ impl LeaderTasks {
     pub(crate) async fn watch(self, stop: CancellationToken) {
         let mut fast_checks = 0;
         let mut is_latest = false;
-        let mut retention =
-            Retention::new(self.context.clone(), self.reads.clone(), self.proposer.clone());
+        let mut retention = Retention::new(self.reads.clone(), self.proposer.clone());
         loop {
             let is_fast = !is_latest && fast_checks < FAST_CHECKS_MAX;
             let pause = if is_fast { UPGRADE_CHECK_INTERVAL } else { CHECK_INTERVAL };
@@ -60,6 +60,8 @@ impl LeaderTasks {
                 () = stop.cancelled() => return,
                 () = async {
                     is_latest = self.upgrade().await;
+                    // Retried at the next check on failure.
+                    let _ = self.proposer.refresh_time(Freshness::Background).await;
                     retention.work().await;
                 } => {}
             }

@@ -2,6 +2,7 @@
 //! and checks for log divergence.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use coffer_metadata_core::query;
@@ -31,7 +32,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const ALL_VOTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Poll interval during that wait.
 const ALL_VOTE_POLL_INTERVAL: Duration = Duration::from_millis(20);
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends and answers probes. Cheap to clone.
 #[derive(Clone)]
@@ -41,11 +42,19 @@ pub(crate) struct Prober {
     process: Arc<StatusMonitor>,
     /// Cancelled once a majority's log is known to differ from this member's.
     outnumbered: CancellationToken,
+    /// Set while this member claims its turn to erase purged data.
+    pub(super) is_erasing: Arc<AtomicBool>,
 }
 
 impl Prober {
     pub(crate) fn new(context: MemberContext, reads: Reads, process: Arc<StatusMonitor>) -> Self {
-        Self { context, reads, process, outnumbered: CancellationToken::new() }
+        Self {
+            context,
+            reads,
+            process,
+            outnumbered: CancellationToken::new(),
+            is_erasing: Arc::default(),
+        }
     }
 
     pub(crate) const fn context(&self) -> &MemberContext {
@@ -220,6 +229,7 @@ impl Prober {
             unreached: self.context.channels.is_unreachable(member),
             votes_later: !self.context.voting.is_voter(),
             state: Some(self.context.integrity.status()),
+            is_erasing: self.is_erasing.load(Ordering::SeqCst),
             ..pb::GreetResponse::default()
         };
         let compared = match request.mark {

@@ -11,10 +11,10 @@ use coffer_metadata_core::retention::{
 };
 use coffer_metadata_core::{Command, TableError, query};
 use coffer_model::log::SystemOp;
+use coffer_model::time::LogTime;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use crate::context::MemberContext;
 use crate::raft::proposer::Proposer;
 use crate::raft::read_index::Reads;
 use crate::storage::store::View;
@@ -28,17 +28,18 @@ const TIME_SLICE: Duration = Duration::from_secs(10);
 const SCAN_PAUSE_FACTOR: u32 = 100;
 const SCAN_PAUSE_MIN: Duration = Duration::from_secs(5);
 const SCAN_PAUSE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// Maximum lag of log time in an idle cluster with retention rules. A lag of a day would look like a clock jump.
-const LAG_MS_MAX: u64 = 60 * 60 * 1000;
 
 pub(super) struct Retention {
-    context: MemberContext,
     reads: Reads,
     proposer: Proposer,
     /// The scan for a purge request.
     request: Option<Progress>,
     rules: Option<Progress>,
     next_rules_scan: Instant,
+    /// The revision at the last check, including a tick that the check requested.
+    seen_revision: u64,
+    /// The log time of the last entry other than such a tick.
+    changed_at: LogTime,
 }
 
 struct Progress {
@@ -53,14 +54,15 @@ impl Progress {
 }
 
 impl Retention {
-    pub(super) fn new(context: MemberContext, reads: Reads, proposer: Proposer) -> Self {
+    pub(super) fn new(reads: Reads, proposer: Proposer) -> Self {
         Self {
-            context,
             reads,
             proposer,
             request: None,
             rules: None,
             next_rules_scan: Instant::now(),
+            seen_revision: 0,
+            changed_at: LogTime::ZERO,
         }
     }
 
@@ -85,21 +87,25 @@ impl Retention {
     }
 
     async fn start_scans(&mut self) -> Option<()> {
-        let (now, policy, next_purge, request, (has_rules, needs_scan)) = self
+        let ((revision, now), policy, next_purge, request, (has_rules, needs_scan)) = self
             .read(|view| {
                 let request = pending_requests(view)?.into_iter().next();
                 let (now, policy) = (query::log_time(view)?, query::policy(view)?);
                 let work = (has_any_rule(view)?, needs_scan(view)?);
-                Ok((now, policy, query::next_purge(view)?, request, work))
+                Ok(((query::revision(view)?, now), policy, query::next_purge(view)?, request, work))
             })
             .await?;
         let request_due = request.map(|request| request.due(policy.hold_ms));
-        let lag_limit = has_rules.then(|| now.plus_ms(policy.retention_ms.min(LAG_MS_MAX)));
-        // Log time does not advance in an idle cluster.
-        let clock_ms = self.context.group.clock.unix_ms();
-        let mut deadlines = [next_purge, request_due, lag_limit].into_iter().flatten();
-        if deadlines.any(|due| (now.unix_ms()..=clock_ms).contains(&due.unix_ms())) {
-            self.proposer.nudge_tick();
+        if std::mem::replace(&mut self.seen_revision, revision) != revision {
+            self.changed_at = now;
+        }
+        // Whatever else a rule removes waits for the hourly tick.
+        let rules_due = has_rules.then(|| self.changed_at.plus_ms(policy.retention_ms));
+        // Log time does not advance by itself in an idle cluster.
+        let since_tick = now..=self.proposer.estimated_time();
+        let mut deadlines = [next_purge, request_due, rules_due].into_iter().flatten();
+        if deadlines.any(|due| since_tick.contains(&due)) && self.proposer.nudge_tick() {
+            self.seen_revision += 1;
         }
         if self.request.is_none() && request_due.is_some_and(|due| due <= now) {
             self.request = request.map(|request| Progress::of(Scan::of_request(&request)));

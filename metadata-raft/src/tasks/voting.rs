@@ -134,7 +134,9 @@ impl Candidacy {
         let mut client = self.context.channels.raft(leader)?;
         let answer = timeout(
             CALL_TIMEOUT,
-            catch_decode_panic(client.get_read_index(pb::GetReadIndexRequest {})),
+            catch_decode_panic(
+                client.get_read_index(pb::GetReadIndexRequest { is_background: true }),
+            ),
         );
         Some(answer.await.ok()?.ok()?.into_inner().applied_index)
     }

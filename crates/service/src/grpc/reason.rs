@@ -107,6 +107,7 @@ reasons! {
         TokenWrong = "TOKEN_WRONG",
         TooFewNodes = "TOO_FEW_NODES",
         TooManyAttempts = "TOO_MANY_ATTEMPTS",
+        TooManyRejections = "TOO_MANY_REJECTIONS",
         TooSlow = "TOO_SLOW",
         WrongPassword = "WRONG_PASSWORD",
         WrongToken = "WRONG_TOKEN",

@@ -69,6 +69,9 @@ metadata.toml: |
   layout = "/data/enrolled/layout"
   opaque_setup = "/etc/coffer/secret/opaque.setup"
   join_token_file = "/etc/coffer/secret/join-token"
+  {{- with .Values.metadata.keepPurged }}
+  keep_purged = {{ . | quote }}
+  {{- end }}
   {{- include "coffer.config.tls" . | nindent 2 }}
   {{- with .Values.metadata.timing }}
   [timing]

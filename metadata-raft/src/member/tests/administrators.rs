@@ -67,19 +67,23 @@ impl AdminFixture {
         Ok(self.client.clone().give_order(request).await?.into_inner().revision)
     }
 
-    async fn revision(&self) -> u64 {
-        let status = ClusterServiceClient::new(self.group.channel(0))
-            .get_status(pb::GetStatusRequest {})
-            .await;
-        status.unwrap().into_inner().revision
+    /// The number of log entries other than ticks, which any call may cause.
+    fn changes(&self) -> usize {
+        ticks_and_others(&self.group.running_member(0).store).1
     }
 
-    /// Asserts the error and that the revision is unchanged.
-    async fn assert_rejected(&self, before: u64, answer: Answer, code: Code, expected: &str) {
+    /// Asserts that one change was logged, and that `revision` is the current one.
+    fn assert_applied(&self, before: usize, revision: u64) {
+        let (ticks, changes) = ticks_and_others(&self.group.running_member(0).store);
+        assert_eq!((changes, revision), (before + 1, (ticks + changes) as u64));
+    }
+
+    /// Asserts the error and that nothing was logged.
+    async fn assert_rejected(&self, before: usize, answer: Answer, code: Code, expected: &str) {
         let error = answer.unwrap_err();
         assert_eq!((error.code(), reason(&error).as_str()), (code, expected), "{error}");
         assert!(!error.message().is_empty());
-        assert_eq!(self.revision().await, before, "{expected} went into the log");
+        assert_eq!(self.changes(), before, "{expected} went into the log");
     }
 }
 
@@ -88,7 +92,7 @@ impl AdminFixture {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unsafe_descriptor_changes_are_rejected() {
     let mut fixture = AdminFixture::start().await;
-    let before = fixture.revision().await;
+    let before = fixture.changes();
     let answer = fixture.descriptor(|next| drop(next.nodes.remove(0))).await;
     fixture.assert_rejected(before, answer, Code::FailedPrecondition, "NODE_IN_USE").await;
     let successor = Key::of("another administrator").public_key();
@@ -101,7 +105,7 @@ async fn unsafe_descriptor_changes_are_rejected() {
     let answer = fixture.descriptor(|next| next.members.extend(new_members)).await;
     fixture.assert_rejected(before, answer, Code::Aborted, "CATCHING_UP").await;
     let joined = fixture.descriptor(|next| next.administrators.push(successor)).await.unwrap();
-    assert_eq!(joined, before + 1);
+    fixture.assert_applied(before, joined);
     fixture.group.stop_all().await;
 }
 
@@ -110,7 +114,7 @@ async fn unsafe_descriptor_changes_are_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_successor_layouts_are_rejected() {
     let mut fixture = AdminFixture::start().await;
-    let before = fixture.revision().await;
+    let before = fixture.changes();
     let (admin, first) = (Key::of("admin"), fixture.layout());
     let nodes = fixture.group.descriptor.nodes.clone();
     let next = layout::next(&first, &nodes).unwrap();
@@ -127,10 +131,10 @@ async fn invalid_successor_layouts_are_rejected() {
     fixture.assert_rejected(before, answer, Code::InvalidArgument, "RECORD_REFUSED").await;
 
     let revision = fixture.layout_change(&next, &admin).await.unwrap();
-    assert_eq!(revision, before + 1);
-    assert_eq!(fixture.layout_change(&next, &admin).await.unwrap(), revision);
+    fixture.assert_applied(before, revision);
+    fixture.assert_applied(before, fixture.layout_change(&next, &admin).await.unwrap());
     let answer = fixture.layout_change(&first, &admin).await;
-    fixture.assert_rejected(revision, answer, Code::FailedPrecondition, "NOT_NEXT").await;
+    fixture.assert_rejected(before + 1, answer, Code::FailedPrecondition, "NOT_NEXT").await;
     fixture.group.stop_all().await;
 }
 
@@ -138,7 +142,7 @@ async fn invalid_successor_layouts_are_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unsigned_or_misnumbered_orders_are_rejected() {
     let mut fixture = AdminFixture::start().await;
-    let before = fixture.revision().await;
+    let before = fixture.changes();
     let (admin, mallory) = (Key::of("admin"), Key::of("mallory"));
     for signers in [&[] as &[&dyn Signer], &[&mallory]] {
         let answer = fixture.order(1, signers).await;
@@ -151,9 +155,9 @@ async fn unsigned_or_misnumbered_orders_are_rejected() {
         fixture.assert_rejected(before, answer, Code::FailedPrecondition, "NOT_NEXT").await;
     }
     let revision = fixture.order(1, &[&admin]).await.unwrap();
-    assert_eq!(revision, before + 1);
+    fixture.assert_applied(before, revision);
     let answer = fixture.order(1, &[&admin]).await;
-    fixture.assert_rejected(revision, answer, Code::FailedPrecondition, "NOT_NEXT").await;
+    fixture.assert_rejected(before + 1, answer, Code::FailedPrecondition, "NOT_NEXT").await;
     fixture.order(2, &[&mallory, &admin]).await.unwrap();
     fixture.group.stop_all().await;
 }

@@ -414,14 +414,7 @@ impl Draft {
         Change { key: inode, expected: None, leaf: AttrsLeaf { payload, generation: 0 } }
     }
 
-    /// Adds an op that creates a file with the given chunks and payload length.
-    pub(crate) fn file(
-        mut self,
-        directory: InodeId,
-        name: &str,
-        chunks: &[u64],
-        payload_bytes: usize,
-    ) -> Self {
+    fn entry(&mut self, directory: InodeId, name: &str) -> Change<EntryKey, EntryLeaf> {
         let file = inode(&format!("{directory}/{name}"));
         let sealed_name = self.blob(format!("sealed {name}"));
         let leaf = EntryLeaf {
@@ -434,7 +427,31 @@ impl Draft {
             adopted_at: 0,
         };
         let key = EntryKey { directory, tag: tag(name) };
-        let entry = Change { key, expected: None, leaf };
+        Change { key, expected: None, leaf }
+    }
+
+    /// Adds an op that removes a file made by [`Self::file`].
+    pub(crate) fn remove(mut self, cluster: &ClusterId, directory: InodeId, name: &str) -> Self {
+        let Change { key, leaf, .. } = self.entry(directory, name);
+        let live = LeafHash::of(cluster, &Object::Entry(key), None, &Leaf::Entry(leaf.clone()));
+        let leaf = EntryLeaf { state: EntryState::Deleted, ..leaf };
+        self.ops.push(Op::Remove {
+            entry: Change { key, expected: Some(live), leaf },
+            only_empty: false,
+        });
+        self
+    }
+
+    /// Adds an op that creates a file with the given chunks and payload length.
+    pub(crate) fn file(
+        mut self,
+        directory: InodeId,
+        name: &str,
+        chunks: &[u64],
+        payload_bytes: usize,
+    ) -> Self {
+        let entry = self.entry(directory, name);
+        let file = entry.leaf.inode;
         let attrs = self.attrs(file);
         let write = WriteId::from_bytes(id16("write"));
         let slots: Vec<(u64, Slot)> = (0..)
@@ -762,5 +779,6 @@ fn config_of(
         log: LogLimits::STANDARD,
         detection: crate::config::DetectionConfig::STANDARD,
         audit_keep: Duration::from_secs(90 * 86_400),
+        keep_purged: Duration::from_secs(7 * 86_400),
     }
 }

@@ -49,6 +49,7 @@ mod clocks;
 mod elections;
 mod faults;
 mod group;
+mod idle;
 mod oracle;
 mod play;
 mod shrink;

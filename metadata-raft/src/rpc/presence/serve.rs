@@ -32,8 +32,9 @@ use tonic::{Code, Request, Response, Status};
 use super::{FileVersion, Moment, Peer, PeerInfo, Presence};
 use crate::context::status::{busy, invalid, store_failed};
 use crate::context::{MemberContext, Route, authorised, reading};
-use crate::raft::read_index::Reads;
+use crate::raft::read_index::{Confirmed, Reads};
 use crate::rpc::placement::check_served_sessions;
+use crate::rpc::polls::view_for_sessions;
 use crate::storage::store::View;
 
 const DEVICE_BYTES_MAX: usize = 64;
@@ -61,6 +62,16 @@ pub(crate) struct PeerCalls {
 struct Caller {
     view: View,
     principal: PrincipalId,
+}
+
+impl Caller {
+    async fn of(confirmed: Confirmed, proof: SessionProof, note: Note) -> Result<Self, Status> {
+        reading(move || {
+            let principal = authorised(&confirmed.view, &proof, &note)?;
+            Ok(Self { view: confirmed.view, principal })
+        })
+        .await
+    }
 }
 
 fn client(
@@ -96,11 +107,24 @@ impl PeerCalls {
     async fn caller(&self, proof: SessionProof, note: Note) -> Result<Caller, Status> {
         let confirmed =
             self.reads.view().await.map_err(|error| self.context.read_error_status(error))?;
-        reading(move || {
-            let principal = authorised(&confirmed.view, &proof, &note)?;
-            Ok(Caller { view: confirmed.view, principal })
-        })
-        .await
+        Caller::of(confirmed, proof, note).await
+    }
+
+    /// Like [`Self::caller`], for a call that is repeated while nothing happens. Its answer may also depend on the
+    /// `served` sessions.
+    async fn polling_caller(
+        &self,
+        proof: SessionProof,
+        note: Note,
+        served: &[ServedSession],
+    ) -> Result<Caller, Status> {
+        let own = ServedSession {
+            certificate: proof.certificate.as_hash().as_bytes().to_vec().into(),
+            key: proof.key.as_bytes().to_vec().into(),
+        };
+        let sessions = [&[own], served].concat();
+        Caller::of(view_for_sessions(&self.context, &self.reads, sessions).await?, proof, note)
+            .await
     }
 
     /// The peers visible to a session, by ID, and whether the list may be incomplete.
@@ -153,7 +177,9 @@ impl PeerCalls {
             if is_due || !messages_only && changes.has_changed().unwrap_or(false) {
                 changes.mark_unchanged();
                 let visible = if messages_only {
-                    self.caller(proof.clone(), note.clone()).await.map(|_| BTreeMap::new())
+                    self.polling_caller(proof.clone(), note.clone(), &[])
+                        .await
+                        .map(|_| BTreeMap::new())
                 } else {
                     self.visible_peers(proof.clone(), note.clone())
                         .await
@@ -300,7 +326,7 @@ impl PeersService for PeerCalls {
             let text = "the peer's certificate must be issued for its session";
             return Err(invalid(Reason::ArgumentInvalid, text));
         }
-        let caller = self.caller(proof, note).await?;
+        let caller = self.polling_caller(proof, note, &[]).await?;
         let (now_ms, at) = (self.context.group.clock.unix_ms(), self.moment());
         if message.leaving {
             self.presence.leave(at, &session);
@@ -454,11 +480,11 @@ impl PeersService for PeerCalls {
         if callers.len() > SESSIONS_PER_FEED {
             return Err(invalid(Reason::Queries, "at most 1,024 sessions are allowed per call"));
         }
-        let caller = self.caller(proof, note).await?;
         let served: Vec<ServedSession> = callers
             .into_iter()
             .map(|pb::ServedCaller { certificate, key }| ServedSession { certificate, key })
             .collect();
+        let caller = self.polling_caller(proof, note, &served).await?;
         let answer = reading(move || {
             let (ended, void) = check_served_sessions(&caller.view, &served)?;
             let void = void.into_iter();

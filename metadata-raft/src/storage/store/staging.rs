@@ -8,6 +8,7 @@ use rocksdb::{FlushOptions, WriteBatch};
 use super::failure::Failure;
 use super::failure::StoreError;
 use super::{Column, Columns, Meta, Store, Sync};
+use crate::cluster::clock::unix_ms;
 use crate::storage::codec::{encode_generation, encode_log_id, encode_membership};
 use crate::storage::types::{LogId, StoredMembership};
 
@@ -15,7 +16,8 @@ use crate::storage::types::{LogId, StoredMembership};
 #[derive(Debug)]
 pub(crate) struct Staging {
     pub(super) store: Arc<Store>,
-    pub(super) columns: Columns,
+    /// The store holds a weak reference, to know that these tables are in use.
+    pub(super) columns: Arc<Columns>,
 }
 
 impl Staging {
@@ -59,6 +61,8 @@ impl Staging {
         store.put_meta(&mut batch, Meta::Membership, &encode_membership(membership));
         store.put_meta(&mut batch, Meta::Purged, &encode_log_id(Some(last)));
         store.remove_entries(&mut batch, 0, last.index.saturating_add(1));
+        // The replaced state may hold data that the skipped entries purged.
+        store.put_purge_note(&mut batch, last.index, unix_ms());
         {
             let mut columns = store.columns.write();
             if next.names.iter().any(|name| store.db.cf_handle(name).is_none()) {
@@ -67,7 +71,7 @@ impl Staging {
             }
             // The commit point: a crash before it leaves the old state, one after it the new.
             store.write(batch, Sync::Now)?;
-            *columns = next;
+            *columns = Columns::of(next.generation);
             store.first_keys.forget();
             store.tree_nodes.clear();
         }

@@ -244,7 +244,7 @@ impl StatusReport {
         );
         let _ = write!(
             text,
-            "\nlog       {} entries, latest at {}",
+            "\nlog       {} entries at {}",
             status.revision,
             output::log_time_text(status.log_time_ms)
         );

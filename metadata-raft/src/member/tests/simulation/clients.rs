@@ -165,6 +165,10 @@ fn principal(label: &str) -> PrincipalId {
 
 impl Account {
     pub(super) fn new(cluster: ClusterId) -> Self {
+        Self::with_sessions_of(3_600_000, cluster)
+    }
+
+    pub(super) fn with_sessions_of(session_ms: u64, cluster: ClusterId) -> Self {
         let principal = principal("alice");
         let now = LogTime::from_unix_ms(unix_ms());
         let sessions = (0..=CLIENTS).map(|client| {
@@ -176,7 +180,7 @@ impl Account {
                 key: key.public_key(),
                 scope: Scope::Full,
                 issued: now,
-                expires: now.plus_ms(3_600_000),
+                expires: now.plus_ms(session_ms),
             };
             (key, certificate)
         });
@@ -362,6 +366,16 @@ impl Client {
     pub(super) async fn read_all(&mut self, member: usize) -> bool {
         let names: Vec<usize> = (0..NAMES).collect();
         self.read_names(&names, member).await
+    }
+
+    pub(super) fn channel(&self, member: usize) -> Channel {
+        self.channels[member].clone()
+    }
+
+    /// Reads one name from a member, without retries.
+    pub(super) async fn read_once(&self, member: usize) -> Result<(), Status> {
+        let request = with_header(self.read_request(&[0]), &self.proof());
+        directory(&self.channels[member]).read(request).await.map(drop)
     }
 
     /// Performs a final write to check liveness. Returns whether it was answered.

@@ -100,6 +100,11 @@ impl Files {
 }
 
 impl Files {
+    pub(super) fn with_timing(mut self, timing: Timing) -> Self {
+        self.configs.iter_mut().for_each(|config| config.timing = timing);
+        self
+    }
+
     pub(super) fn hosts(&self) -> BTreeMap<MemberId, Host> {
         let members = self.members.iter().enumerate();
         members.map(|(number, (id, _))| (*id, Host::Member(number))).collect()

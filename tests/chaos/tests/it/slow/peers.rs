@@ -79,6 +79,36 @@ fn users(peers: &str) -> Vec<String> {
     peers.iter().map(|peer| peer["user"].as_str().unwrap().to_owned()).collect()
 }
 
+/// The polls of gateways, of a peer, and of nodes that hold purged chunks and have served a session log nothing. A share
+/// that expires meanwhile is denied at the next read.
+#[test]
+fn idle_cluster_logs_no_ticks_and_expires_shares() {
+    let cluster = Cluster::start().unwrap();
+    let run = |user, line: &str| cluster.coffer(user, &line.split(' ').collect::<Vec<_>>());
+    for user in ["alice", "bob"] {
+        cluster.coffer(user, &["register", user]).unwrap();
+    }
+    let file = cluster.work_dir().unwrap().join("file");
+    fs::write(&file, noise(1, 10_000)).unwrap();
+    run("alice", &format!("put {} /alice/purged", file.display())).unwrap();
+    run("alice", "rm /alice/purged").unwrap();
+    let dir = cluster.cluster_dir();
+    run("alice", &format!("cluster set retention 0s --dir {}", dir.display())).unwrap();
+    let _peer = Peer::of(&cluster, "alice", &[]);
+    let status = || cluster.status("alice").unwrap();
+    wait_for("the purge", || Ok((status()["nodes"][0]["surplus_chunks"] == 1).then_some(())))
+        .unwrap();
+    run("alice", "mkdir /alice/shared").unwrap();
+    run("alice", "share /alice/shared bob --until 12s").unwrap();
+    run("bob", "ls /alice/shared").unwrap();
+
+    let before = status()["revision"].as_u64().unwrap();
+    std::thread::sleep(Duration::from_secs(25));
+    let logged = status()["revision"].as_u64().unwrap() - before;
+    assert!(logged <= 2, "{logged} entries were logged");
+    assert!(run("bob", "ls /alice/shared").is_err());
+}
+
 /// A peer serves a file to an authorised reader, and stops a rate-limited download when access is revoked. A killed
 /// peer soon leaves the list.
 #[test]
