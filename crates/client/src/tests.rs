@@ -34,6 +34,7 @@ mod drafts;
 mod everyday;
 mod fields;
 mod groups;
+mod growth;
 mod history;
 mod messages;
 mod peers;
