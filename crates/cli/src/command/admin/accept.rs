@@ -107,6 +107,10 @@ pub(super) fn waiting_member(restored: &RestoredMember) -> Result<(Member, Recov
     Ok((member, recovery))
 }
 
+pub(super) fn has_reported(status: &GetStatusResponse, node: &StorageNode) -> bool {
+    status.nodes.iter().any(|it| it.reachable && it.id == node.id.to_string())
+}
+
 /// Warns of what a recovery does to the members in `descriptor`, other than `restored`.
 pub(super) fn old_members_warning(descriptor: &Descriptor, restored: &Member) -> Option<String> {
     let others = descriptor.members.iter().filter(|member| member.id != restored.id);
@@ -158,7 +162,7 @@ impl Operator<'_> {
         );
         let descriptor = self.cluster.descriptor();
         if has_new_nodes {
-            for node in &descriptor.nodes {
+            for node in descriptor.nodes.iter().filter(|node| node.weight > 0) {
                 self.wait_for_report(node.id).await?;
             }
         }
@@ -216,11 +220,13 @@ impl Operator<'_> {
 
     /// The storage nodes that have reported. Lists the others as being removed.
     pub(super) fn surviving_nodes(&self, status: &GetStatusResponse) -> Vec<StorageNode> {
-        let has_reported = |node: &StorageNode| {
-            status.nodes.iter().any(|it| it.reachable && it.id == node.id.to_string())
-        };
-        let (nodes, lost): (Vec<_>, Vec<_>) =
-            self.cluster.descriptor().nodes.iter().cloned().partition(has_reported);
+        let (nodes, lost): (Vec<_>, Vec<_>) = self
+            .cluster
+            .descriptor()
+            .nodes
+            .iter()
+            .cloned()
+            .partition(|node| has_reported(status, node));
         for StorageNode { id, .. } in lost {
             self.report_status(&format!("removing storage node {id}, which has not reported"));
         }

@@ -2,7 +2,8 @@
 //!
 //! The keys that are signed here come from the cluster directory, never from a server.
 
-use std::sync::Arc;
+use std::path::Path;
+use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
 use coffer_backup::{Access, Cluster, Uploaded, restore_chunks};
@@ -19,10 +20,11 @@ use coffer_service::tls::ca::BuiltinCa;
 use coffer_service::tls::{ClientAuth, LiveTls};
 
 use super::RestoreArgs;
-use crate::command::admin::accept::waiting_member;
+use crate::command::admin::accept::{has_reported, waiting_member};
 use crate::command::admin::{Operator, public_key_of, read_proposal, write_new};
 use crate::provision::bootstrap::{descriptor_file, new_gateway};
 use crate::provision::machines::Machine;
+use crate::provision::machines::record::Added;
 use crate::provision::machines::restore::{Progress, Staging, Step};
 use crate::ui::exit::ProposalPending;
 use crate::ui::output::{self, shell_word, size_text};
@@ -71,7 +73,8 @@ impl RestoreArgs {
         let first = progress.target.first().clone();
         let member = member_of(progress, &first)?;
         if operator.cluster.descriptor().member_key(member.id).is_some() {
-            return Ok(());
+            progress.advance(self.dir(), Step::Signed)?;
+            return self.add_unlisted_nodes(operator, progress).await;
         }
         let (_, restored) = operator.wait_for_restored(false).await?;
         let recovery = self.expected_recovery(operator, progress)?;
@@ -102,16 +105,38 @@ impl RestoreArgs {
         }
         operator.review_recovery(&restored, &member, &recovery).await?;
         let mut nodes = operator.surviving_nodes(&status);
-        for (name, added) in &progress.servers {
-            let (id, key) = (added.node.id.parse()?, public_key_of(&added.node.public_key)?);
-            nodes.push(StorageNode { id, key, zone: name.clone(), weight: 1 });
-        }
+        nodes.extend(nodes_of(progress)?);
         progress.advance(self.dir(), Step::Signed)?;
         self.change(operator, |next| {
             (next.nonce, next.members, next.nodes) = (recovery.nonce(), vec![member], nodes);
         })
         .await?;
         output::remark("the recovery is accepted");
+        Ok(())
+    }
+
+    /// Adds the new storage nodes if an administrator has run `coffer member accept`, as the member's log asks, without
+    /// them. Only a recovery can remove nodes that are in the layout, so the lost ones are drained instead.
+    async fn add_unlisted_nodes(
+        &self,
+        operator: &mut Operator<'_>,
+        progress: &Progress,
+    ) -> Result<()> {
+        let mut new_nodes = nodes_of(progress)?;
+        new_nodes.retain(|node| operator.cluster.descriptor().node_key(node.id).is_none());
+        if new_nodes.is_empty() {
+            return Ok(());
+        }
+        let status = operator.cluster.status().await?;
+        self.change(operator, |next| {
+            let lost = next.nodes.iter_mut().filter(|node| !has_reported(&status, node));
+            lost.for_each(|node| node.weight = 0);
+            next.nodes.extend(new_nodes);
+        })
+        .await?;
+        output::remark(
+            "the lost storage nodes are drained; remove them afterwards with `coffer node remove`",
+        );
         Ok(())
     }
 
@@ -142,7 +167,7 @@ impl RestoreArgs {
             restored_member: None,
             tls: LiveTls::load(files, ClientAuth::Required)?,
             process,
-            secret: Arc::clone(&secret),
+            secret,
         };
         drop(staging);
         let Uploaded { chunks, bytes, lost, .. } =
@@ -165,7 +190,7 @@ impl RestoreArgs {
         }
         let votes =
             |status: &GetStatusResponse| status.members.iter().any(|it| it.id == id && it.voter);
-        let started = std::time::Instant::now();
+        let started = Instant::now();
         while !votes(&operator.wait_until(votes).await?) {
             let detail =
                 format!("the metadata member of {name} has not caught up yet; check that it runs");
@@ -202,7 +227,7 @@ impl RestoreArgs {
             write_new(&file, &proposal.to_bytes())?;
         }
         if review.missing_signatures() > 0 {
-            let word = |path: &std::path::Path| shell_word(&path.to_string_lossy());
+            let word = |path: &Path| shell_word(&path.to_string_lossy());
             output::remark(&format!(
                 "this step needs more signatures. Have other administrators run the following, put the signed file \
                  back in its place, and repeat this command, which submits it:\n  \
@@ -219,6 +244,14 @@ impl RestoreArgs {
         let _ = std::fs::remove_file(file);
         Ok(())
     }
+}
+
+fn nodes_of(progress: &Progress) -> Result<Vec<StorageNode>> {
+    let node = |(name, added): (&String, &Added)| {
+        let (id, key) = (added.node.id.parse()?, public_key_of(&added.node.public_key)?);
+        Ok(StorageNode { id, key, zone: name.clone(), weight: 1 })
+    };
+    progress.servers.iter().map(node).collect()
 }
 
 fn member_of(progress: &Progress, machine: &Machine) -> Result<Member> {
