@@ -8,10 +8,10 @@ use coffer_model::object::{EntryKey, EntryLeaf, GroupLeaf, Role, VaultLeaf};
 use coffer_model::time::LogTime;
 
 use crate::apply::tree::{Level, Location};
-use crate::query::last_name;
+use crate::query::{core_version, is_suspended, last_name};
 use crate::state::{
-    AccessRecord, AccessRow, Continuity, InodeState, ListedGroup, Row, VaultState, access_key,
-    after_prefix, continuity_key, entry_key, load, parse,
+    AccessRecord, AccessRow, CORE_VERSION_SESSIONS, Continuity, InodeState, ListedGroup, Row,
+    VaultState, access_key, after_prefix, continuity_key, entry_key, load, parse,
 };
 use crate::tables::{Table, TableError, Tables};
 
@@ -105,14 +105,21 @@ pub(crate) fn group_membership(
     load(tables, Table::Access, &access_key(&principal_id, &group.home))
 }
 
-/// The vault's public (`EVERYBODY`) grant. `None` if a user is registered under that ID.
+/// The vault's public (`EVERYBODY`) grant. `None` if a user is registered under that ID, or the grant is withdrawn.
 pub(crate) fn public_grant(
     tables: &impl Tables,
     vault: &InodeId,
 ) -> Result<Option<AccessRow>, TableError> {
     let row: Option<AccessRow> = load(tables, Table::Access, &access_key(&EVERYBODY, vault))?;
     let is_a_user = || tables.get(Table::Principals, EVERYBODY.as_bytes());
-    Ok(if row.is_some() && is_a_user()?.is_none() { row } else { None })
+    let is_valid = row.is_some() && is_a_user()?.is_none() && !is_withdrawn(tables, vault)?;
+    Ok(row.filter(|_| is_valid))
+}
+
+/// Whether a vault's public grant is withdrawn, as it is while the owner is suspended.
+pub(crate) fn is_withdrawn(tables: &impl Tables, vault: &InodeId) -> Result<bool, TableError> {
+    let Some(state) = shared_vault(tables, vault)? else { return Ok(false) };
+    Ok(is_suspended(tables, &state.owner)? && core_version(tables)? >= CORE_VERSION_SESSIONS)
 }
 
 /// One principal's entries in the access lists that apply to a path.

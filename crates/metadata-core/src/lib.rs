@@ -12,6 +12,7 @@ pub mod layout;
 pub mod query;
 pub mod recovery;
 pub mod retention;
+pub mod sessions;
 pub mod state;
 pub mod tables;
 

@@ -60,7 +60,9 @@ pub use path::{FoundPath, path, vaults_below};
 pub use placement::{
     feed, feed_position, feed_rows, files_of, layouts, proofs, releasable, rows_of,
 };
-pub use policy::{Policy, deleted_inodes, nearly_full_homes, next_purge, policy, purgeable, quota};
+pub use policy::{
+    Policy, deleted_inodes, is_in_effect, nearly_full_homes, next_purge, policy, purgeable, quota,
+};
 pub use principals::{Registrant, groups_without_admin, registrants};
 pub use retention::{HistorySize, history_size, retention_ops};
 pub(crate) use trash::last_name;

@@ -14,7 +14,7 @@ use coffer_model::time::LogTime;
 use crate::tables::{Table, TableError, Tables};
 
 /// The latest version of the state machine that this software understands.
-pub const CORE_VERSION_MAX: u32 = 11;
+pub const CORE_VERSION_MAX: u32 = 12;
 /// The core version of a new cluster. An op raises it once every member supports the next one. This value must never
 /// change: a member that replays the log years later has to reach the same state.
 pub const CORE_VERSION_FIRST: u32 = 2;
@@ -42,6 +42,8 @@ pub const CORE_VERSION_RETENTION: u32 = 9;
 pub const CORE_VERSION_SIGNED: u32 = 10;
 /// From this version, a file's history survives saving by rename, and stays visible to users who keep access.
 pub const CORE_VERSION_CONTINUITY: u32 = 11;
+/// The core version that indexes sessions by user, and withdraws the public grants of suspended users.
+pub const CORE_VERSION_SESSIONS: u32 = 12;
 
 /// The position of an op in the log.
 #[derive(

@@ -86,7 +86,7 @@ pub enum Table {
     FormerKeys = 37,
     /// inode → number of live restricted vaults at or below it; absent if zero.
     Restricted = 38,
-    /// principal → [`crate::state::Suspension`].
+    /// principal → [`crate::state::Suspension`]. Longer keys are the index of [`crate::sessions`].
     Suspended = 39,
     /// inode → the log sequence at which it was moved in from another vault; inode ‖ 0 → [`crate::state::Continuity`].
     Adopted = 40,

@@ -17,10 +17,11 @@ use crate::access::group;
 use crate::apply::{append, cluster, collect, core_version, migration, prune, purge};
 use crate::query::{log_time, policy};
 use crate::retention::rules;
+use crate::sessions;
 use crate::state::{
     CORE_VERSION_ACCESS, CORE_VERSION_CHANGES, CORE_VERSION_FIRST, CORE_VERSION_HISTORY,
-    CORE_VERSION_MAX, CORE_VERSION_REPLACEMENT, CORE_VERSION_RETENTION, InodeState, Layouts, OpRef,
-    PREVIOUS_LAYOUTS_MAX, Suspension, load, meta,
+    CORE_VERSION_MAX, CORE_VERSION_REPLACEMENT, CORE_VERSION_RETENTION, CORE_VERSION_SESSIONS,
+    InodeState, Layouts, OpRef, PREVIOUS_LAYOUTS_MAX, Suspension, load, meta,
 };
 use crate::tables::{Overlay, Table, TableError, Tables};
 
@@ -37,7 +38,7 @@ pub(crate) fn apply<T: Tables>(tables: &mut Overlay<T>, op: &SystemOp) -> Result
             node_report(tables, report, signature)?.then_some(time)
         }
         SystemOp::CoreVersion { version } => {
-            raise_core_version(tables, current, *version).then_some(time)
+            raise_core_version(tables, current, *version)?.then_some(time)
         }
         _ if current < CORE_VERSION_CHANGES => None,
         SystemOp::NextDescriptor { descriptor } => {
@@ -88,12 +89,19 @@ fn genesis<T: Tables>(
     Ok(true)
 }
 
-fn raise_core_version<T: Tables>(tables: &mut Overlay<T>, current: u32, version: u32) -> bool {
+fn raise_core_version<T: Tables>(
+    tables: &mut Overlay<T>,
+    current: u32,
+    version: u32,
+) -> Result<bool, TableError> {
     let is_next = current > 0 && version == current + 1 && version <= CORE_VERSION_MAX;
     if is_next {
         tables.put(Table::Meta, meta::CORE_VERSION, encode(&version));
+        if version == CORE_VERSION_SESSIONS {
+            sessions::build_index(tables)?;
+        }
     }
-    is_next
+    Ok(is_next)
 }
 
 /// Advances log time to the median reading. Returns `None` if the readings are invalid or time would not advance.

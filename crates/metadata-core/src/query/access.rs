@@ -273,7 +273,9 @@ pub fn shared_with(
         let is_visible = is_member
             || owns
             || matches!(reader(tables, caller, &vault), Ok(Reader { role: Role::Admin, .. }));
+        let is_withdrawn = *principal == EVERYBODY && access::is_withdrawn(tables, &vault)?;
         if !is_expired
+            && !is_withdrawn
             && exists
             && is_visible
             && let Some(vault) = vault_at(tables, &vault)?
@@ -321,7 +323,9 @@ pub fn sharers(
 ) -> Result<BTreeSet<PrincipalId>, TableError> {
     let mut owners = BTreeSet::new();
     for vault in access::vaults_listing(tables, principal)? {
-        owners.extend(shared_vault(tables, &vault)?.map(|state| state.owner));
+        if *principal != EVERYBODY || !access::is_withdrawn(tables, &vault)? {
+            owners.extend(shared_vault(tables, &vault)?.map(|state| state.owner));
+        }
     }
     owners.remove(principal);
     Ok(owners)

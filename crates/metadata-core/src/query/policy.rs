@@ -1,11 +1,12 @@
 //! Cluster policy that administrators set (retention, quotas, purge hold), and the purges that are due under it.
 
 use coffer_model::id::InodeId;
-use coffer_model::order::RETENTION_MS;
+use coffer_model::order::{Decision, Order, RETENTION_MS};
 use coffer_model::retention::HOLD_MS;
 use coffer_model::time::LogTime;
 
-use crate::query::{core_version, log_time};
+use crate::query::{core_version, is_suspended, log_time};
+use crate::retention::default_rule;
 use crate::state::{CORE_VERSION_RETENTION, Usage, load, meta, parse};
 use crate::tables::{Table, TableError, Tables};
 
@@ -30,6 +31,28 @@ pub fn policy(tables: &impl Tables) -> Result<Policy, TableError> {
         default_quota: load(tables, Table::Meta, meta::QUOTA)?,
         hold_ms: load(tables, Table::Meta, meta::PURGE_HOLD)?.unwrap_or(HOLD_MS),
     })
+}
+
+/// Whether an order's number is used and the state is what it asks for. The number alone would not do, because another
+/// order may have taken it.
+pub fn is_in_effect(tables: &impl Tables, order: &Order) -> Result<bool, TableError> {
+    let policy = policy(tables)?;
+    let is_in_state = match &order.what {
+        Decision::Retention { ms } => policy.retention_ms == *ms,
+        Decision::PurgeHold { ms } => policy.hold_ms == *ms,
+        Decision::DefaultRule { rule } => default_rule(tables)? == *rule,
+        Decision::Quota { home: None, bytes } => policy.default_quota == *bytes,
+        Decision::Quota { home: Some(home), bytes } => {
+            load(tables, Table::Quotas, home.as_bytes())? == *bytes
+        }
+        Decision::Invite { invite, expires } => {
+            load(tables, Table::Invites, invite.as_bytes())? == Some(*expires)
+        }
+        Decision::Suspend { principal, suspended } => {
+            is_suspended(tables, principal)? == *suspended
+        }
+    };
+    Ok(is_in_state && policy.order_number >= order.number)
 }
 
 /// A home's effective quota in bytes: its own, or the default. `None` if unlimited.

@@ -20,6 +20,7 @@ mod replacement;
 mod retention;
 mod scenarios;
 mod sealed;
+mod sessions;
 mod sharing;
 mod store;
 mod system;

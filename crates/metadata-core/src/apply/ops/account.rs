@@ -17,7 +17,10 @@ use coffer_model::time::LogTime;
 
 use super::{ENTRY_BYTES, Step, check_vault, expect, invalid};
 use crate::apply::{OpError, are_certificate_times_valid, open_session, suspension};
-use crate::state::{CORE_VERSION_CHANGES, CORE_VERSION_PUBLIC, InodeState, Row, Usage, load};
+use crate::sessions;
+use crate::state::{
+    CORE_VERSION_CHANGES, CORE_VERSION_PUBLIC, CORE_VERSION_SESSIONS, InodeState, Row, Usage, load,
+};
 use crate::tables::{Table, Tables};
 
 impl<T: Tables> Step<'_, '_, T> {
@@ -256,6 +259,9 @@ impl<T: Tables> Step<'_, '_, T> {
             Vec::new(),
         );
         self.tables.put(Table::Sessions, key, encode(&row));
+        if self.context.core_version >= CORE_VERSION_SESSIONS {
+            sessions::update(self.tables, &session.leaf, self.context.time)?;
+        }
         Ok(())
     }
 }

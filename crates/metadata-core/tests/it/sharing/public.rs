@@ -1,6 +1,7 @@
 //! Public shares and download counts.
 
 use coffer_model::access::EVERYBODY;
+use coffer_model::order::Decision;
 
 use super::*;
 
@@ -37,6 +38,25 @@ fn publish(
     (vault.leaf.members, vault.leaf.keys, vault.leaf.gateway_custody) = (list, keys, true);
     change(&mut vault.leaf);
     world.submit(ALICE, &draft, &[inode])
+}
+
+#[test]
+fn publications_are_hidden_while_their_owner_is_suspended() {
+    for (version, is_hidden) in [(11, false), (12, true)] {
+        let (mut world, public, file) = published(version);
+        publish(&mut world, public, Member::everybody(), |_| ()).unwrap();
+        let (principal, carol) = (world.principal_of(ALICE), world.principal_of(CAROL));
+        for suspended in [true, false] {
+            world.cluster.apply_order(Decision::Suspend { principal, suspended });
+            let tables = &world.cluster.tables;
+            let hidden_from = [
+                query::may_read(tables, carol, &file).unwrap().is_none(),
+                query::shared_with(tables, carol, &EVERYBODY, None, 9).unwrap().0.is_empty(),
+                query::sharers(tables, &EVERYBODY).unwrap().is_empty(),
+            ];
+            assert_eq!(hidden_from, [suspended && is_hidden; 3]);
+        }
+    }
 }
 
 /// Any logged-in user, here Carol, can read a published file's current version but not its history.

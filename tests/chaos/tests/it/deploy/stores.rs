@@ -209,11 +209,18 @@ fn core_version_10_store_opens() {
     check_sharing("90ba2068eba5");
 }
 
+#[test]
+fn core_version_11_store_opens() {
+    check_sharing("bb5346516e8e");
+}
+
 fn check_sharing(commit: &str) {
     if !Networks::is_possible().unwrap() {
         return;
     }
     let store = Store::open(commit, &["alice", "bob", "carol", "dave"]);
+    // The session that wrote the store is still open, and the upgrade has indexed it.
+    assert_eq!(store.json("session list").as_array().unwrap().len(), 2);
     for (users, what, content) in [
         ("alice bob", "/alice/project/file", "rotated"),
         ("alice bob", "--version 1 /alice/project/file", "project"),
