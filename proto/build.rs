@@ -2,12 +2,13 @@
 
 use std::path::PathBuf;
 
-const PROTO_FILES: [&str; 16] = [
+const PROTO_FILES: [&str; 17] = [
     "coffer/v1/directory.proto",
     "coffer/v1/chunk.proto",
     "coffer/v1/login.proto",
     "coffer/v1/cluster.proto",
     "coffer/v1/admin.proto",
+    "coffer/v1/inquiry.proto",
     "coffer/v1/audit.proto",
     "coffer/v1/files.proto",
     "coffer/v1/account.proto",

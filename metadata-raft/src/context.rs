@@ -332,7 +332,7 @@ pub(crate) fn authorised(
     Ok(principal)
 }
 
-/// Records that a revoked session, or the password of a suspended user, was used.
+/// Records that a revoked session, or the name of a suspended user, was used.
 pub(crate) fn note_revoked(note: &Note, user: PrincipalId) {
     note.add(|subject| {
         subject.account = Some(user.to_string());

@@ -70,6 +70,12 @@ impl Signable for pb::ListVersionsResponse {
     }
 }
 
+impl Signable for pb::InquiryResponse {
+    fn revision(&self) -> u64 {
+        self.revision
+    }
+}
+
 impl Signable for pb::SubmitResponse {
     fn revision(&self) -> u64 {
         self.revision

@@ -283,7 +283,7 @@ impl User {
 
     async fn engine(&self, client: &str) -> Result<Engine> {
         let state = StateDir::at(self.folder.join(client));
-        Ok(Engine::connect_with_route(&self.endpoint, state, self.by).await?)
+        Ok(Engine::connect_with_route(&self.endpoint, state, self.by, None).await?)
     }
 
     /// Logs in with a separate state directory named `client`.

@@ -290,6 +290,9 @@ pub(crate) enum Command {
         /// Print only problems and warnings, and exit with 15 for either (for cron jobs)
         #[arg(short, long)]
         quiet: bool,
+        /// Check the security findings of all users, using the administrator key in this directory
+        #[arg(long = "admin-key", value_name = "DIR")]
+        admin: Option<std::path::PathBuf>,
     },
     /// Verify that files can be read
     ///
@@ -449,7 +452,7 @@ impl Command {
             Self::Retention(command) => command.run(&console).await,
             Self::Versions(args) => args.run(&console).await,
             Self::Status => console.status().await,
-            Self::Doctor { quiet } => console.doctor(quiet).await,
+            Self::Doctor { quiet, admin } => console.doctor(quiet, admin).await,
             Self::Check(args) => args.run(&console).await,
             Self::Repair(RepairCommand::Status) => console.repair_status().await,
             Self::Scrub(ScrubCommand::Status) => console.scrub_status().await,

@@ -10,6 +10,7 @@ use coffer_client::{
     Authority, ClientError, Endpoint, Engine, HomeUsage, Reach, Session, SessionFile, SessionState,
     StateDir,
 };
+use coffer_model::id::ClusterId;
 use coffer_proto::v1::GetStatusResponse;
 use serde_json::Value;
 
@@ -133,6 +134,11 @@ impl Console {
 
     /// Connects to the cluster given by `--server`, without a session.
     pub(crate) async fn engine(&self) -> Result<Engine> {
+        self.engine_of(None).await
+    }
+
+    /// Like [`Self::engine`], but rejects a cluster that is not the `expected` one.
+    pub(crate) async fn engine_of(&self, expected: Option<ClusterId>) -> Result<Engine> {
         let Some(server) = self.global.server.clone() else {
             let what = "no server specified; pass --server HOST:PORT or set COFFER_SERVER";
             return Err(ClientError::Invalid { what: what.to_owned() }.into());
@@ -143,8 +149,8 @@ impl Console {
         };
         let server_name = self.global.server_name.clone();
         let endpoint = Endpoint { server, server_name, authority };
-        Ok(Engine::connect_with_route(&endpoint, StateDir::standard()?, self.global.path.into())
-            .await?)
+        let (state_dir, route) = (StateDir::standard()?, self.global.path.into());
+        Ok(Engine::connect_with_route(&endpoint, state_dir, route, expected).await?)
     }
 
     pub(crate) fn show(&self, value: &Value, text: &str) {

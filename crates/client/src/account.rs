@@ -114,17 +114,18 @@ impl Engine {
     /// Connects to the cluster at `endpoint`. Pins its identity on first contact and checks the pin afterwards.
     #[boxed]
     pub async fn connect(endpoint: &Endpoint, state_dir: StateDir) -> Result<Self, ClientError> {
-        Self::connect_with_route(endpoint, state_dir, ChunkRoute::Auto).await
+        Self::connect_with_route(endpoint, state_dir, ChunkRoute::Auto, None).await
     }
 
-    /// Like [`Self::connect`], but transfers chunks over `route`.
+    /// Like [`Self::connect`], but transfers chunks over `route`, and rejects a cluster that is not the `expected` one.
     #[boxed]
     pub async fn connect_with_route(
         endpoint: &Endpoint,
         state_dir: StateDir,
         route: ChunkRoute,
+        expected: Option<ClusterId>,
     ) -> Result<Self, ClientError> {
-        let pinned = Pinned::connect_and_pin(endpoint, &state_dir).await?;
+        let pinned = Pinned::connect_and_pin(endpoint, &state_dir, expected).await?;
         let transport = Arc::new(pinned.transport(route)?);
         Ok(Self::over(transport, pinned, state_dir))
     }
@@ -226,7 +227,7 @@ impl Engine {
         )?;
         let signer = (name, registration.user.principal, &registration.opened.keyring.identity);
         let ops = std::slice::from_ref(&registration.op);
-        let outcome = self.submit_as(signer, &clock, ops, Some(CheckPolicy::Warn)).await?;
+        let outcome = self.change_credentials(signer, &clock, ops, CheckPolicy::Warn).await?;
         outcome.map_err(|rejection| ClientError::rejected(rejection, name.as_str()))?;
         Ok((registration, clock))
     }
@@ -452,18 +453,18 @@ impl Engine {
         let change = Change { key: name.clone(), expected: Some(user.hash), leaf };
         let op = PlannedOp::new(Op::UpdateUser { user: change }, vec![keyring, login_record]);
         let (signer, check_policy) =
-            ((name, user.leaf.principal, &opened.identity), Some(CheckPolicy::Confirmation));
+            ((name, user.leaf.principal, &opened.identity), CheckPolicy::Confirmation);
         let mut ops = vec![op];
         if open_sessions == OpenSessions::End {
             ops.push(PlannedOp::new(Op::EndSessions, Vec::new()));
         }
-        let submitted = match self.submit_as(signer, clock, &ops, check_policy).await {
+        let submitted = match self.change_credentials(signer, clock, &ops, check_policy).await {
             // Members of an earlier release do not support `EndSessions`, and reject both ops.
             Err(ClientError::Refused { .. }) if ops.len() > 1 && !self.pin.is_required() => {
                 tracing::warn!(
                     "existing sessions were not revoked because the cluster is being upgraded"
                 );
-                self.submit_as(signer, clock, &ops[..1], check_policy).await
+                self.change_credentials(signer, clock, &ops[..1], check_policy).await
             }
             submitted => submitted,
         };
@@ -597,15 +598,12 @@ impl Engine {
             // No cross-check is needed: the session's first read proves that it is in the log, and that read is
             // confirmed.
             let ops = [PlannedOp::new(op, Vec::new())];
-            match self.submit_as((name, user.principal, identity), clock, &ops, None).await? {
+            match self.submit_as((name, user.principal, identity), clock, &ops).await? {
                 Ok(_) => return Ok(certificate),
                 // The certificate's validity period was off. The submission has updated the log clock, so retry.
                 Err(rejection @ Rejection::Invalid(_)) => last_rejection = Some(rejection),
                 // The op is signed by the user's own identity, so suspension is the only reason for a denial.
-                Err(Rejection::Denied) => {
-                    let what = "an administrator has suspended this user".to_owned();
-                    return Err(ClientError::Denied { what });
-                }
+                Err(Rejection::Denied) => return Err(suspended()),
                 Err(rejection) => return Err(ClientError::rejected(rejection, "the session")),
             }
         }
@@ -693,6 +691,9 @@ impl LoginError {
         if is_expired || matches!(status.code(), Code::NotFound | Code::Aborted) {
             return Self::Restart(status);
         }
+        if known_reason(&status) == Some(Reason::Denied) {
+            return Self::Failed(suspended());
+        }
         // A wrong password and an unknown user are indistinguishable.
         if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) {
             return Self::Failed(ClientError::WrongPassword);
@@ -705,6 +706,10 @@ impl From<ClientError> for LoginError {
     fn from(error: ClientError) -> Self {
         Self::Failed(error)
     }
+}
+
+fn suspended() -> ClientError {
+    ClientError::Denied { what: "an administrator has suspended this user".to_owned() }
 }
 
 fn parse_password(input: &str) -> Result<Password, ClientError> {

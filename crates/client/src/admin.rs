@@ -3,24 +3,34 @@
 //!
 //! A descriptor or order starts as a proposal, is signed by a quorum of administrators on their own machines, and is
 //! then submitted. With a quorum of one, the three steps run together.
+//!
+//! [`Administration::connect`] verifies only the descriptor chain, which may be outdated. Call
+//! [`Administration::refresh`] before relying on it.
 
 mod alerts;
 pub(crate) mod audit;
+mod changes;
+mod inquiry;
 pub(crate) mod recovery;
 
+use std::sync::Arc;
+
 use coffer_model::descriptor::{Descriptor, DescriptorChain};
-use coffer_model::encoding::encode;
-use coffer_model::id::{ClusterId, InodeId, PrincipalId};
+use coffer_model::id::ClusterId;
 use coffer_model::layout::Layout;
 use coffer_model::name::UserName;
 use coffer_model::order::{Decision, Order};
-use coffer_model::proposal::{ClusterState, Proposal, Proposed, Review, Signed};
-use coffer_model::signing::{PublicKey, Signer};
+use coffer_model::proposal::{ClusterState, Proposal, Proposed, Review};
+use coffer_model::signing::{PublicKey, Signature, Signer};
 use coffer_model::users::{USER_QUERY_MS_MAX, UserQuery};
 use coffer_proto::v1 as pb;
 
+pub use self::changes::Affected;
+pub use self::inquiry::{Layouts, Settings, WaitingServers};
+use crate::local::signing_pin::SigningPin;
 use crate::local::state_dir::StateDir;
-use crate::namespace::usage;
+use crate::metadata::verify::{Members, Persistence};
+use crate::session::verification::forget_log;
 use crate::transport::pinning::{Endpoint, Pinned, fetch_successors};
 use crate::transport::{GatewayTransport, Transport};
 use crate::types::clock::wall_clock_ms;
@@ -33,42 +43,50 @@ pub struct Administration {
     followed: DescriptorChain,
     pinned: Pinned,
     state_dir: StateDir,
-    transport: GatewayTransport,
-}
-
-/// The layouts that determine chunk placement.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Layouts {
-    pub current: Layout,
-    /// Previous layouts that are not yet retired, newest first.
-    pub previous: Vec<Layout>,
-}
-
-/// Who is affected by a user's suspension, according to the server.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Affected {
-    /// Users and groups that have shared something with the user.
-    pub shared_by: Vec<String>,
-    /// Groups that are left without an admin who can log in.
-    pub groups_without_admin: Vec<String>,
+    transport: Arc<GatewayTransport>,
+    pin: Arc<SigningPin>,
+    members: Members,
+    /// The number of the last order, as of the latest refresh.
+    order_number: u64,
+    /// Whether the gateway says that a restored member waits to be accepted.
+    awaits_recovery: bool,
 }
 
 impl Administration {
-    /// Connects to the cluster at `endpoint` and checks its pin, like [`Pinned::connect_and_pin`].
+    /// Connects to the cluster at `endpoint` and checks its pin, like [`Pinned::connect_and_pin`]. Signed answers are
+    /// required even on first contact, because no keyring says that the cluster signs.
     #[boxed]
     pub async fn connect(endpoint: &Endpoint, state_dir: &StateDir) -> Result<Self, ClientError> {
-        let pinned = Pinned::connect_and_pin(endpoint, state_dir).await?;
+        let administration = Self::connect_allowing_unsigned(endpoint, state_dir).await?;
+        administration.pin.require();
+        Ok(administration)
+    }
+
+    /// Like [`Self::connect`], but accepts a cluster that does not sign its answers, unless this machine knows that it does.
+    #[boxed]
+    pub async fn connect_allowing_unsigned(
+        endpoint: &Endpoint,
+        state_dir: &StateDir,
+    ) -> Result<Self, ClientError> {
+        let pinned = Pinned::connect_and_pin(endpoint, state_dir, None).await?;
+        let transport = Arc::new(pinned.gateway()?);
+        let pin = Arc::new(SigningPin::of(state_dir, &pinned.cluster));
         Ok(Self {
             cluster: pinned.cluster,
             followed: pinned.followed()?,
-            transport: pinned.gateway()?,
+            members: members_of(&transport, &pinned, &pin, state_dir)?,
+            transport,
+            pin,
             pinned,
             state_dir: state_dir.clone(),
+            order_number: 0,
+            awaits_recovery: false,
         })
     }
 
-    pub(crate) const fn transport(&self) -> &GatewayTransport {
-        &self.transport
+    /// Forgets which log the administration commands on this machine have seen, so that they accept a rollback.
+    pub fn forget_verified_state(&self) -> Result<(), ClientError> {
+        self.members.timeline_dir().map_or(Ok(()), forget_log)
     }
 
     pub fn cluster(&self) -> ClusterId {
@@ -84,29 +102,13 @@ impl Administration {
         &self.pinned.successors
     }
 
+    /// The status as the gateway reports it (unverified).
     #[boxed]
     pub async fn status(&self) -> Result<pb::GetStatusResponse, ClientError> {
         self.transport
             .get_status(None, pb::GetStatusRequest {})
             .await
             .map_err(|status| ClientError::of_status(&status))
-    }
-
-    #[boxed]
-    pub async fn layouts(&self) -> Result<Layouts, ClientError> {
-        let request = pb::GetDescriptorRequest { known_number: self.descriptor().number };
-        let response = self.transport.get_descriptor(None, request).await;
-        let response = response.map_err(|status| ClientError::of_status(&status))?;
-        let verify = |signed: &[u8]| {
-            self.followed
-                .verify_layout(signed, &self.cluster)
-                .map_err(|error| ClientError::tampered(error.to_string()))
-        };
-        let previous = response.former_layouts.iter().map(|signed| verify(signed));
-        Ok(Layouts {
-            current: verify(&response.layout)?,
-            previous: previous.collect::<Result<_, _>>()?,
-        })
     }
 
     /// Lists a page of users and groups after the name `after`, with their usage. An empty page is the end. The result
@@ -119,13 +121,8 @@ impl Administration {
     ) -> Result<Vec<pb::RegisteredUser>, ClientError> {
         let signed_until_ms = wall_clock_ms().saturating_add(USER_QUERY_MS_MAX / 2);
         let query = UserQuery { after: after.to_owned(), page_size: 0, signed_until_ms };
-        let (key, signature) = query.sign(&self.cluster, administrator);
-        let signature = pb::AdministratorSignature {
-            key: key.as_bytes().to_vec().into(),
-            signature: signature.as_bytes().to_vec().into(),
-        };
+        let signature = Some(signature_message(&query.sign(&self.cluster, administrator)));
         let UserQuery { after, page_size, signed_until_ms } = query;
-        let signature = Some(signature);
         let request = pb::ListUsersRequest { after, page_size, signed_until_ms, signature };
         let response = self.transport.list_users(None, request).await;
         Ok(response.map_err(|status| ClientError::of_status(&status))?.users)
@@ -141,21 +138,15 @@ impl Administration {
     }
 
     /// Proposes the next order. `user` names the user that it applies to.
-    #[boxed]
-    pub async fn propose_order(
-        &self,
-        decision: Decision,
-        user: Option<&UserName>,
-    ) -> Result<Proposal, ClientError> {
-        let number = self.status().await?.order_number.saturating_add(1);
-        Ok(Proposal::of_order(self.cluster, &Order { number, what: decision }, user))
+    pub fn propose_order(&self, decision: Decision, user: Option<&UserName>) -> Proposal {
+        let order = Order { number: self.order_number.saturating_add(1), what: decision };
+        Proposal::of_order(self.cluster, &order, user)
     }
 
-    /// Compares a proposal with the cluster's current state. As in [`Self::home_of`], the server is trusted to map the
-    /// order's user to a home.
+    /// Compares a proposal with the cluster's state as of the latest refresh.
     #[boxed]
     pub async fn review(&self, proposal: &Proposal) -> Result<Review, ClientError> {
-        let review = proposal.review(self.current_state().await?.borrowed())?;
+        let review = proposal.review(self.state())?;
         self.check_user(&review).await?;
         Ok(review)
     }
@@ -167,66 +158,41 @@ impl Administration {
         proposal: &mut Proposal,
         administrator: &(dyn Signer + Sync),
     ) -> Result<Review, ClientError> {
-        let review = proposal.sign(self.current_state().await?.borrowed(), administrator)?;
-        self.check_user(&review).await?;
-        Ok(review)
-    }
-
-    /// Submits a proposal that has a quorum of signatures. If it suspends a user, returns who is affected.
-    #[boxed]
-    pub async fn submit(&mut self, proposal: &Proposal) -> Result<Affected, ClientError> {
-        let signed = proposal.finalise(self.current_state().await?.borrowed())?;
-        let to_error = |status| ClientError::of_status(&status);
-        match signed {
-            Signed::Descriptor(descriptor) => {
-                let descriptor = encode(&descriptor).into();
-                let request = pb::ChangeDescriptorRequest { descriptor };
-                self.transport.change_descriptor(None, request).await.map_err(to_error)?;
-                self.follow().await?;
-                Ok(Affected::default())
-            }
-            Signed::Order { bytes, signatures } => {
-                let signatures = signatures
-                    .iter()
-                    .map(|(key, signature)| pb::AdministratorSignature {
-                        key: key.as_bytes().to_vec().into(),
-                        signature: signature.as_bytes().to_vec().into(),
-                    })
-                    .collect();
-                let request = pb::GiveOrderRequest { order: bytes.into(), signatures };
-                let pb::GiveOrderResponse { shared_by, groups_without_admin, .. } =
-                    self.transport.give_order(None, request).await.map_err(to_error)?;
-                Ok(Affected { shared_by, groups_without_admin })
-            }
-        }
+        self.review(proposal).await?;
+        Ok(proposal.sign(self.state(), administrator)?)
     }
 
     /// Follows and pins later descriptors, so that this machine can hand them to a restored member.
     async fn follow(&mut self) -> Result<(), ClientError> {
         let current = self.descriptor().clone();
-        let (_, successors) = fetch_successors(&self.transport, &self.cluster, current).await?;
+        let (_, successors) = fetch_successors(&*self.transport, &self.cluster, current).await?;
         if successors.is_empty() {
             return Ok(());
         }
-        self.followed.follow(&self.cluster, &successors)?;
-        self.pinned.successors.extend(successors);
+        let successors = [self.pinned.successors.as_slice(), &successors].concat();
+        self.set_pin(Pinned { successors, ..self.pinned.clone() })
+    }
+
+    fn set_pin(&mut self, pinned: Pinned) -> Result<(), ClientError> {
+        (self.followed, self.pinned) = (pinned.followed()?, pinned);
+        self.members = members_of(&self.transport, &self.pinned, &self.pin, &self.state_dir)?;
         self.pinned.save(&self.state_dir)
     }
 
-    async fn current_state(&self) -> Result<OwnedClusterState, ClientError> {
-        let (descriptor, _) =
-            fetch_successors(&self.transport, &self.cluster, self.descriptor().clone()).await?;
-        let order_number = self.status().await?.order_number;
-        Ok(OwnedClusterState { cluster: self.cluster, descriptor, order_number })
+    const fn state(&self) -> ClusterState<'_> {
+        ClusterState {
+            cluster: self.cluster,
+            descriptor: &self.followed.descriptor,
+            order_number: self.order_number,
+        }
     }
 
     async fn check_user(&self, review: &Review) -> Result<(), ClientError> {
         let Proposed::Order { order, user: Some(user) } = &review.proposed else { return Ok(()) };
+        let (named_principal, named_home) = self.look_up(user).await?;
         let matches_user = match order.what {
-            Decision::Quota { home: Some(ordered_home), .. } => {
-                self.home_of(user).await? == ordered_home
-            }
-            Decision::Suspend { principal, .. } => self.principal_of(user).await? == principal,
+            Decision::Quota { home, .. } => home == Some(named_home),
+            Decision::Suspend { principal, .. } => principal == named_principal,
             _ => true,
         };
         if matches_user {
@@ -237,58 +203,31 @@ impl Administration {
         Err(ClientError::Invalid { what })
     }
 
-    /// Signs and activates a layout. One administrator is enough, regardless of the quorum.
-    pub async fn change_layout(
-        &self,
-        administrator: &impl Signer,
-        layout: &Layout,
-    ) -> Result<(), ClientError> {
-        let layout = layout.sign(&self.cluster, administrator).into();
-        let changed = self.transport.change_layout(None, pb::ChangeLayoutRequest { layout }).await;
-        changed.map(|_| ()).map_err(|status| ClientError::of_status(&status))
-    }
-
-    /// The root inode of a user's home, as reported by the server. It is unverified, and only selects the target of an
-    /// order.
-    #[boxed]
-    pub async fn home_of(&self, name: &UserName) -> Result<InodeId, ClientError> {
-        usage::home_of(&self.transport, name).await
-    }
-
-    /// A user's ID, as reported by the server (unverified).
-    #[boxed]
-    pub async fn principal_of(&self, name: &UserName) -> Result<PrincipalId, ClientError> {
-        usage::principal_of(&self.transport, name).await
-    }
-
     /// Whether every unretired layout is signed by one of these administrators. Otherwise the layouts could not be
-    /// verified.
+    /// verified. The result is only for an early error: members check it too.
     #[boxed]
     pub async fn layouts_are_signed_by(
         &self,
         administrators: &[PublicKey],
     ) -> Result<bool, ClientError> {
-        let request = pb::GetDescriptorRequest { known_number: self.descriptor().number };
-        let response = self.transport.get_descriptor(None, request).await;
-        let response = response.map_err(|status| ClientError::of_status(&status))?;
-        let is_signed = |signed: &[u8]| Layout::is_signed_by(signed, &self.cluster, administrators);
-        let mut previous = response.former_layouts.iter();
-        Ok(is_signed(&response.layout) && previous.all(|signed| is_signed(signed)))
+        let layouts = self.unverified_layouts().await?;
+        Ok(layouts.iter().all(|signed| Layout::is_signed_by(signed, &self.cluster, administrators)))
     }
 }
 
-struct OwnedClusterState {
-    cluster: ClusterId,
-    descriptor: Descriptor,
-    order_number: u64,
+fn members_of(
+    transport: &Arc<GatewayTransport>,
+    pinned: &Pinned,
+    pin: &Arc<SigningPin>,
+    state_dir: &StateDir,
+) -> Result<Members, ClientError> {
+    let dir = state_dir.of_administration(&pinned.cluster);
+    Members::new(Arc::clone(transport) as _, pinned, Arc::clone(pin), dir, Persistence::Log)
 }
 
-impl OwnedClusterState {
-    fn borrowed(&self) -> ClusterState<'_> {
-        ClusterState {
-            cluster: self.cluster,
-            descriptor: &self.descriptor,
-            order_number: self.order_number,
-        }
+fn signature_message((key, signature): &(PublicKey, Signature)) -> pb::AdministratorSignature {
+    pb::AdministratorSignature {
+        key: key.as_bytes().to_vec().into(),
+        signature: signature.as_bytes().to_vec().into(),
     }
 }

@@ -324,7 +324,7 @@ impl FakeCluster {
         op: PlannedOp,
     ) {
         let engine = Engine::over(self.clone(), self.pinned(), StateDir::in_memory());
-        engine.submit_as(by, &LogClock::default(), &[op], None).await.unwrap().unwrap();
+        engine.submit_as(by, &LogClock::default(), &[op]).await.unwrap().unwrap();
     }
 
     pub(crate) async fn login(self: &Arc<Self>, user: &TestUser, dir: &StateDir) -> Session {

@@ -211,7 +211,9 @@ impl AccountService for Files {
         request: Request<pb::ListSessionsRequest>,
     ) -> Result<Response<pb::ListSessionsResponse>, Status> {
         let Call { hash, session, permit: _permit, .. } = self.admit(request).await?;
-        let open = session.open_sessions().await.map_err(|error| self.refused(&hash, &error))?;
+        let mut open =
+            session.open_sessions().await.map_err(|error| self.refused(&hash, &error))?;
+        session.add_origins(&mut open).await;
         Ok(Response::new(pb::ListSessionsResponse {
             sessions: open.into_iter().map(open_session).collect(),
         }))

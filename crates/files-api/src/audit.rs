@@ -54,6 +54,7 @@ impl Files {
             next_page_token,
             member: String::new(),
             unreachable_members: unreachable.into_iter().collect(),
+            ..Default::default()
         }))
     }
 
@@ -77,7 +78,7 @@ impl Files {
         watched.map_err(|error| {
             self.rejected_by(&hash, &error, "this home or the cluster has too many decoys")
         })?;
-        Ok(Response::new(pb::WatchFileResponse {}))
+        Ok(Response::new(pb::WatchFileResponse::default()))
     }
 }
 

@@ -13,7 +13,9 @@ use crate::signing::{BadSignature, Domain, PublicKey, Signature, Signer};
 
 /// Members with the same answer format return identical bytes for the same request and state. Raise it whenever those
 /// bytes change.
-pub const ANSWER_FORMAT: u32 = 1;
+pub const ANSWER_FORMAT: u32 = 2;
+/// From this answer format, a member answers inquiries and signs acknowledgements.
+pub const ANSWER_FORMAT_INQUIRIES: u32 = 2;
 
 /// Identifies a state of the operation log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
@@ -52,6 +54,8 @@ pub enum Method {
     Submit,
     /// A [`crate::check::Check`].
     Check,
+    /// An `InquiryRequest`.
+    Inquire,
 }
 
 impl Method {
@@ -62,7 +66,7 @@ impl Method {
             Self::List => "List",
             Self::ListVersions => "ListVersions",
             Self::Submit => "Submit",
-            Self::Check => "Ask",
+            Self::Check | Self::Inquire => "Ask",
         }
     }
 }

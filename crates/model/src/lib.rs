@@ -5,6 +5,7 @@
 //! `docs/formats/`.
 
 pub mod access;
+pub mod acknowledgement;
 pub mod answer;
 pub mod audit;
 pub mod authorize;

@@ -58,6 +58,8 @@ pub enum Domain {
     Checkpoint,
     /// A member's permission for a backup process to read and restore chunks.
     BackupGrant,
+    /// A member's acknowledgement of an alert setting or a page of audit events.
+    Acknowledgement,
 }
 
 impl Domain {
@@ -86,6 +88,7 @@ impl Domain {
             Self::Answer => "coffer/v1/sign/answer",
             Self::Checkpoint => "coffer/",
             Self::BackupGrant => "coffer/v1/sign/backup-grant",
+            Self::Acknowledgement => "coffer/v1/sign/acknowledgement",
         }
     }
 }

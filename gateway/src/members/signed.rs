@@ -38,7 +38,7 @@ impl Members {
             set_wrapped_method(&mut request, method.name());
             directory(channel).ask(request).await
         };
-        if method == Method::Check {
+        if matches!(method, Method::Check | Method::Inquire) {
             note.routine();
         }
         let reply = match member.filter(|_| method == Method::Check) {
@@ -73,7 +73,7 @@ fn object_of(method: Method, message: Bytes) -> Option<String> {
         }
         Method::ListVersions => decode_message(message)
             .map(|list: pb::ListVersionsRequest| format_audit_id(&list.inode)),
-        Method::Submit | Method::Check => return None,
+        Method::Submit | Method::Check | Method::Inquire => return None,
     };
     Some(object.unwrap_or_default())
 }

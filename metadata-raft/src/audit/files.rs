@@ -227,9 +227,7 @@ impl SeriesWriter {
         for stored in all.iter_mut().take(closed).filter(|stored| !stored.is_compressed) {
             stored.path = compress(&stored.path)?;
         }
-        let volume = statvfs(&self.folder)?;
-        let size = volume.f_blocks.saturating_mul(volume.f_frsize);
-        let bytes_max = (size / VOLUME_DIVISOR).min(SERIES_BYTES_MAX);
+        let bytes_max = series_bytes_max(&self.folder)?;
         let keep_ms = u64::try_from(self.keep.as_millis()).unwrap_or(u64::MAX);
         let sizes = all.iter().map(|stored| fs::metadata(&stored.path).map(|it| it.len()));
         let sizes = sizes.collect::<io::Result<Vec<u64>>>()?;
@@ -245,6 +243,28 @@ impl SeriesWriter {
         }
         Ok(())
     }
+}
+
+fn series_bytes_max(folder: &Path) -> io::Result<u64> {
+    let volume = statvfs(folder)?;
+    Ok((volume.f_blocks.saturating_mul(volume.f_frsize) / VOLUME_DIVISOR).min(SERIES_BYTES_MAX))
+}
+
+/// The time before which the limits on age and size explain that a series has no lines. Later lines cannot have expired.
+pub(crate) fn expired_before_ms(
+    folder: &Path,
+    series: Series,
+    keep: Duration,
+    now_ms: u64,
+) -> io::Result<u64> {
+    let by_age = now_ms.saturating_sub(u64::try_from(keep.as_millis()).unwrap_or(u64::MAX));
+    let files = list_files(folder, series)?;
+    // A file that is being compressed may be gone already.
+    let bytes: u64 = files.iter().flat_map(|it| fs::metadata(&it.path)).map(|it| it.len()).sum();
+    // Since it exceeded its limit, a series can have shrunk by one removed and one compressed file.
+    let may_have_been_full = bytes + 2 * FILE_BYTES_MAX > series_bytes_max(folder)?;
+    let by_size = files.first().filter(|_| may_have_been_full).map_or(0, |first| first.first_ms);
+    Ok(by_age.max(by_size))
 }
 
 /// Replaces a file with its compressed version.

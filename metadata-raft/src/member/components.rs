@@ -279,6 +279,7 @@ impl Components {
             positions: Arc::new(Positions::new(Arc::clone(&context.group))),
             recent: Arc::clone(recent),
             rejections: Arc::default(),
+            waiting: Arc::default(),
             is_signing: Arc::default(),
         };
         let secret = self.login.opaque.backup_secret();
@@ -288,6 +289,7 @@ impl Components {
             reads: reads.clone(),
             throttle: Arc::clone(&self.login.throttle),
             folder: config.data_dir.join(audit::FOLDER),
+            keep: config.audit_keep,
             log: self.observer.audit(),
             detection: Arc::clone(&self.detection),
         };
@@ -295,7 +297,7 @@ impl Components {
             context: context.clone(),
             reads: reads.clone(),
             nodes: Arc::clone(&self.nodes),
-            waiting: Arc::default(),
+            waiting: Arc::clone(&directory.waiting),
             prober: self.prober.clone(),
         };
         let internal = Internal::new(

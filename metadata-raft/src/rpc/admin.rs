@@ -51,6 +51,42 @@ fn client(channel: Channel) -> AdminServiceClient<Channel> {
     AdminServiceClient::new(channel)
 }
 
+/// An order with the signatures that came with it.
+#[derive(Clone)]
+pub(super) struct SignedOrder {
+    pub(super) order: Order,
+    bytes: Vec<u8>,
+    signatures: Vec<(PublicKey, Signature)>,
+}
+
+impl SignedOrder {
+    pub(super) fn parse(request: pb::GiveOrderRequest) -> Result<Self, Status> {
+        let pb::GiveOrderRequest { order: bytes, signatures } = request;
+        if bytes.len() > ORDER_BYTES_MAX || signatures.len() > SIGNATURES_MAX {
+            let text = "the order is too large or has too many signatures";
+            return Err(invalid(Reason::OrderTooLarge, text));
+        }
+        let order = decode("order", &bytes).map_err(|error| invalid_record(&error))?;
+        let signatures = signatures.iter().map(signature).collect::<Option<_>>();
+        let signatures = signatures.ok_or_else(|| {
+            invalid(Reason::SignatureInvalid, "a key must be 32 bytes and a signature 64 bytes")
+        })?;
+        Ok(Self { order, bytes: bytes.into(), signatures })
+    }
+
+    pub(super) fn check_quorum(
+        &self,
+        cluster: &ClusterId,
+        descriptor: &Descriptor,
+    ) -> Result<(), Status> {
+        if descriptor.approves(Domain::Order, cluster, &self.bytes, &self.signatures) {
+            return Ok(());
+        }
+        let text = "the order is not signed by enough administrators of the cluster";
+        Err(status(Code::PermissionDenied, Reason::NotAnAdministrator, text, &[]))
+    }
+}
+
 enum Validated {
     /// A valid successor of the current record.
     Next,
@@ -85,7 +121,7 @@ impl AdminService for Admin {
             .voter_ids()
             .collect();
         let checked = self.validate(move |view| {
-            let previous = current(view)?;
+            let previous = current_descriptor(view)?;
             let proposed: Descriptor =
                 decode("descriptor", &next.bytes).map_err(|error| invalid_record(&error))?;
             if proposed == previous {
@@ -108,7 +144,7 @@ impl AdminService for Admin {
         let revision = self.change(checked.await?, op, move |view| {
             let proposed: Descriptor =
                 decode("descriptor", &signed.bytes).map_err(|error| invalid_record(&error))?;
-            Ok(current(view)? == proposed)
+            Ok(current_descriptor(view)? == proposed)
         });
         Ok(Response::new(pb::ChangeDescriptorResponse { revision: revision.await? }))
     }
@@ -125,7 +161,7 @@ impl AdminService for Admin {
         let layout = Vec::from(request.into_inner().layout);
         let (cluster, signed) = (self.context.cluster(), layout.clone());
         let checked = self.validate(move |view| {
-            let descriptor = current(view)?;
+            let descriptor = current_descriptor(view)?;
             let next = Layout::verify(&signed, &cluster, &descriptor.administrators)
                 .map_err(|error| invalid_record(&error))?;
             let layouts = layouts(view)?;
@@ -169,30 +205,13 @@ impl AdminService for Admin {
         }
         note(&request, |subject| subject.object = Some("order".to_owned()));
         let note = note_of(&request);
-        let pb::GiveOrderRequest { order, signatures } = request.into_inner();
-        if order.len() > ORDER_BYTES_MAX || signatures.len() > SIGNATURES_MAX {
-            return Err(invalid(
-                Reason::OrderTooLarge,
-                "the order is too large or has too many signatures",
-            ));
-        }
-        let order = Vec::from(order);
-        let decoded: Order = decode("order", &order).map_err(|error| invalid_record(&error))?;
-        let signatures =
-            signatures.iter().map(signature).collect::<Option<Vec<(PublicKey, Signature)>>>();
-        let signatures = signatures.ok_or_else(|| {
-            invalid(Reason::SignatureInvalid, "a key must be 32 bytes and a signature 64 bytes")
-        })?;
-        let number = decoded.number;
-        let (cluster, bytes, signers) = (self.context.cluster(), order.clone(), signatures.clone());
-        let what = decoded.what.clone();
+        let signed = SignedOrder::parse(request.into_inner())?;
+        let SignedOrder { order, bytes, signatures } = signed.clone();
+        let (cluster, Order { number, what }) = (self.context.cluster(), order.clone());
         let checked = self.validate(move |view| {
             let text = order_text(view, &what)?;
             note.add(|subject| subject.object = Some(text));
-            if !current(view)?.approves(Domain::Order, &cluster, &bytes, &signers) {
-                let text = "the order is not signed by enough administrators of the cluster";
-                return Err(status(Code::PermissionDenied, Reason::NotAnAdministrator, text, &[]));
-            }
+            signed.check_quorum(&cluster, &current_descriptor(view)?)?;
             if let Decision::Suspend { principal, .. } = what
                 && query::principal(view, &principal)
                     .map_err(query_error_status)?
@@ -231,12 +250,12 @@ impl AdminService for Admin {
             }
             Ok(Validated::Next)
         });
-        let op = SystemOp::Order { order, signatures };
+        let (op, what) = (SystemOp::Order { order: bytes, signatures }, order.what.clone());
         let revision = self.change(checked.await?, op, move |view| {
-            Ok(query::policy(view).map_err(store_failed)?.order_number >= number)
+            query::is_in_effect(view, &order).map_err(store_failed)
         });
         let revision = revision.await?;
-        let affected = match decoded.what {
+        let affected = match what {
             Decision::Suspend { principal, suspended: true } => {
                 self.affected_by_suspension(principal).await?
             }
@@ -400,7 +419,7 @@ fn signature(signature: &pb::AdministratorSignature) -> Option<(PublicKey, Signa
     Some((PublicKey::from_bytes(key), Signature::from_bytes(signature)))
 }
 
-fn current(view: &View) -> Result<Descriptor, Status> {
+pub(super) fn current_descriptor(view: &View) -> Result<Descriptor, Status> {
     latest_descriptor(view).map_err(store_failed)?.ok_or_else(no_cluster)
 }
 

@@ -6,9 +6,13 @@ pub(crate) mod sync;
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
+use bytes::Bytes;
 use coffer_metadata_core::query;
+use coffer_model::acknowledgement::{Acknowledged, Acknowledgement};
 use coffer_model::audit::{AlertAction, AlertRequest};
+use coffer_model::encoding::encode;
 use coffer_model::id::{ClusterId, InodeId, PrincipalId};
 use coffer_model::name::UserName;
 use coffer_model::signing::{PublicKey, Signature};
@@ -33,6 +37,8 @@ pub(crate) struct Audit {
     pub(crate) throttle: Arc<LoginThrottle>,
     /// The audit log directory.
     pub(crate) folder: PathBuf,
+    /// How long audit events are kept.
+    pub(crate) keep: Duration,
     pub(crate) log: AuditLog,
     pub(crate) detection: Arc<Detection>,
 }
@@ -107,6 +113,15 @@ impl AuditService for Audit {
 impl Audit {
     async fn view(&self) -> Result<Confirmed, Status> {
         self.reads.view().await.map_err(|error| self.context.read_error_status(error))
+    }
+
+    /// This member's signature on `subject`; empty if the caller sent no nonce.
+    fn acknowledge(&self, nonce: &[u8], subject: &Acknowledged<'_>) -> Bytes {
+        let (Ok(nonce), group) = (nonce.try_into(), &self.context.group) else {
+            return Bytes::new();
+        };
+        let member = (group.me, group.identity.as_ref() as _);
+        encode(&Acknowledgement::sign(&group.cluster(), member, nonce, subject)).into()
     }
 
     /// Checks that an administrator signed the request, and records the key in the audit log.

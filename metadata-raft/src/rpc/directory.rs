@@ -1,6 +1,7 @@
 //! The directory service: submissions, reads, tickets.
 
 mod check;
+mod inquiry;
 pub(crate) mod listing;
 mod lookup;
 pub(crate) mod positions;
@@ -33,6 +34,7 @@ use self::positions::Positions;
 use self::proofs::TicketIssuer;
 use self::queries::inode;
 use self::rejections::{Allowance, RejectionCosts, RejectionLimit};
+use crate::cluster::waiting::Waiting;
 use crate::context::status::{invalid, query_error_status, stopping, store_failed};
 use crate::context::{MemberContext, Route, authorised, reading};
 use crate::raft::proposer::Proposer;
@@ -55,6 +57,7 @@ pub(crate) struct Directory {
     pub(crate) positions: Arc<Positions>,
     pub(crate) recent: Arc<Recent>,
     pub(crate) rejections: Arc<RejectionLimit>,
+    pub(crate) waiting: Arc<Waiting>,
     /// Set once signed answers are known to be enabled.
     pub(crate) is_signing: Arc<AtomicBool>,
 }

@@ -37,6 +37,7 @@ use crate::context::{MemberContext, Route, note_revoked, reading};
 use crate::raft::proposer::Proposer;
 use crate::raft::read_index::Reads;
 use crate::rpc::login::throttle::LoginThrottle;
+use crate::storage::store::View;
 
 /// Maximum pending logins, at a few hundred bytes each.
 const ATTEMPTS_MAX: usize = 10_000;
@@ -214,6 +215,10 @@ impl LoginService for Login {
         let (attempt, message, record) = reading(move || {
             let user = query::login_user(&confirmed.view, &user_name_copy).map_err(store_failed)?;
             note_user(&note, &user_name_copy, user.as_ref());
+            // The first response already lets the password unlock the keyring, so it must be withheld.
+            if let Some(user) = &user {
+                reject_suspended(&confirmed.view, user, &note)?;
+            }
             let record = user.as_ref().map(|user| user.login_record.as_slice());
             let (attempt, answer) =
                 opaque.login(&user_name_copy, record, &request.message).map_err(|_| malformed())?;
@@ -271,9 +276,7 @@ impl LoginService for Login {
             let user = query::login_user(view, &name).map_err(store_failed)?;
             // Fails if the password was changed between the two steps.
             let user = user.filter(|user| user.at == record).ok_or_else(attempt_gone)?;
-            if query::is_suspended(view, &user.principal).map_err(store_failed)? {
-                note_revoked(&note, user.principal);
-            }
+            reject_suspended(view, &user, &note)?;
             let proof = query::op_proof(view, user.at).map_err(store_failed)?;
             Ok(pb::FinishLoginResponse {
                 user_proof: encode(&proof).into(),
@@ -325,6 +328,16 @@ impl Login {
     async fn tick(&self) -> Result<(), Status> {
         self.proposer.tick().await.map_err(|error| self.context.propose_error_status(error))
     }
+}
+
+/// Fails if the user is suspended. The code is not `PermissionDenied`, which clients report as a wrong password.
+fn reject_suspended(view: &View, user: &LoginUser, note: &Note) -> Result<(), Status> {
+    if !query::is_suspended(view, &user.principal).map_err(store_failed)? {
+        return Ok(());
+    }
+    note_revoked(note, user.principal);
+    let text = "an administrator has suspended this user";
+    Err(status(Code::FailedPrecondition, Reason::Denied, text, &[]))
 }
 
 /// Adds the plain user name to the audit event, but only if the user exists.

@@ -1,5 +1,6 @@
 //! Commands for accounts and sessions.
 
+mod change;
 pub(crate) mod console;
 pub(crate) mod fingerprint;
 pub(crate) mod login;

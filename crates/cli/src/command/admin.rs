@@ -21,6 +21,7 @@ pub(crate) mod users;
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
@@ -51,6 +52,9 @@ pub(crate) use administrators::{AdminCommand, CaCommand, admin};
 pub(crate) use members::{MemberCommand, member};
 pub(crate) use nodes::{LayoutCommand, NodeCommand, layout, node};
 pub(crate) use orders::{OrderCommand, invite, milliseconds, order};
+
+/// How long a command that only shows the descriptor waits for the members.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Which cluster.
 #[derive(Debug, Args)]
@@ -137,11 +141,21 @@ impl<'a> Operator<'a> {
         Self::open(global, KeyArgs { dir: None, admin: Some(admin) }, state).await
     }
 
+    /// Connects, and verifies that the descriptor is current.
     pub(crate) async fn new(global: &'a Global, args: AdminArgs) -> Result<Self> {
-        let operator = Self::with_key(global, args.key).await?;
+        let mut operator = Self::with_key(global, args.key).await?;
+        operator.cluster.refresh().await?;
         Ok(Self { sign_to: args.sign_to, ..operator })
     }
 
+    /// Like [`Self::new`], for a command that must also work with a restored member that waits to be accepted.
+    pub(crate) async fn for_recovery(global: &'a Global, args: AdminArgs) -> Result<Self> {
+        let mut operator = Self::with_key(global, args.key).await?;
+        operator.cluster.refresh_for_recovery().await?;
+        Ok(Self { sign_to: args.sign_to, ..operator })
+    }
+
+    /// Connects without verifying that the descriptor is current.
     pub(crate) async fn with_key(global: &'a Global, args: KeyArgs) -> Result<Self> {
         Self::open(global, args, StateDir::standard()?).await
     }
@@ -235,8 +249,7 @@ impl<'a> Operator<'a> {
     /// Signs and submits an order. Returns [`ProposalPending`] if more signatures are needed. `user` owns the home that
     /// the order applies to.
     async fn order(&mut self, decision: Decision, user: Option<&UserName>) -> Result<()> {
-        let proposal = self.cluster.propose_order(decision, user).await?;
-        self.sign_and_submit(proposal).await
+        self.sign_and_submit(self.cluster.propose_order(decision, user)).await
     }
 
     async fn sign_and_submit(&mut self, mut proposal: Proposal) -> Result<()> {
@@ -350,7 +363,7 @@ fn read_proposal(path: &Path) -> Result<Proposal> {
     Ok(Proposal::from_bytes(&bytes).map_err(ClientError::from)?)
 }
 
-async fn connect(global: &Global, dir: Option<&Path>) -> Result<Administration> {
+pub(crate) async fn connect(global: &Global, dir: Option<&Path>) -> Result<Administration> {
     endpoint::connect(global, dir, &StateDir::standard()?).await
 }
 
@@ -362,6 +375,17 @@ fn read_key(dir: &Path) -> Result<ProcessKey> {
         bail!("no administrator key in {}; check --admin-key or --dir", dir.display());
     }
     Ok(ProcessIdentity::read_key(dir, ADMINISTRATOR)?)
+}
+
+/// Verifies that the descriptor is current, for a command that only shows it and must also work without a leader.
+async fn refresh_or_warn(cluster: &mut Administration) -> Result<()> {
+    match tokio::time::timeout(REFRESH_TIMEOUT, cluster.refresh()).await {
+        Ok(Ok(_)) => return Ok(()),
+        Ok(Err(error)) if !error.is_temporary() => return Err(error.into()),
+        Ok(Err(_)) | Err(_) => {}
+    }
+    output::remark("warning: the metadata members have not confirmed that this is current");
+    Ok(())
 }
 
 fn canonical(dir: Option<PathBuf>) -> Result<Option<PathBuf>> {

@@ -113,7 +113,8 @@ async fn renew(console: &Console, session: &Session, args: &PasswordArgs) -> Res
     let engine = engine(console, session)?;
     let password = password::read_existing(args, &engine, session.name()).await?;
     // Only save the session: the next poll loads it, as do the user's other commands.
-    Ok(console.file()?.save(&engine.login(session.name(), &password).await?)?)
+    console.file()?.save(&engine.login(session.name(), &password).await?)?;
+    Ok(())
 }
 
 /// Returns an engine for the session's cluster. Fails if the user has logged out or another user has logged in.

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use coffer_client::{Administration, Authority, Endpoint, StateDir};
+use coffer_client::{Administration, Authority, ClientError, Endpoint, StateDir};
 use tokio::time::timeout;
 
 use crate::provision::bootstrap;
@@ -24,11 +24,11 @@ pub(crate) async fn connect(
     let machines = dir.filter(|dir| global.server.is_none() && Record::is_in(dir));
     let record = machines.map(Record::load).transpose()?.unwrap_or_default();
     let Some(restore_server) = record.restore_server() else {
-        return Ok(Administration::connect(&endpoint(global, dir)?, state).await?);
+        return Ok(connect_to(global, &endpoint(global, dir)?, state).await?);
     };
     if record.server().is_some() {
         let endpoint = endpoint(global, dir)?;
-        match timeout(RESTORE_FALLBACK_AFTER, Administration::connect(&endpoint, state)).await {
+        match timeout(RESTORE_FALLBACK_AFTER, connect_to(global, &endpoint, state)).await {
             Ok(Err(error)) if error.is_temporary() => {}
             Ok(connected) => return Ok(connected?),
             Err(_) => {}
@@ -38,7 +38,18 @@ pub(crate) async fn connect(
         "using the gateways that are prepared for a restore: {restore_server}"
     ));
     let global = Global { server: Some(restore_server), ..global.clone() };
-    Ok(Administration::connect(&endpoint(&global, dir)?, state).await?)
+    Ok(connect_to(&global, &endpoint(&global, dir)?, state).await?)
+}
+
+async fn connect_to(
+    global: &Global,
+    endpoint: &Endpoint,
+    state: &StateDir,
+) -> Result<Administration, ClientError> {
+    match global.allow_unsigned {
+        true => Administration::connect_allowing_unsigned(endpoint, state).await,
+        false => Administration::connect(endpoint, state).await,
+    }
 }
 
 pub(crate) fn endpoint(global: &Global, dir: Option<&Path>) -> Result<Endpoint> {

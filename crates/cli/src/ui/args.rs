@@ -42,6 +42,9 @@ pub(crate) struct Global {
     /// Limit uploads and downloads to this rate per second, such as 500K or 1.5M; 0 is unlimited
     #[arg(long, global = true, env = "COFFER_BWLIMIT", value_name = "SIZE", value_parser = bandwidth)]
     pub(crate) bwlimit: Option<u64>,
+    /// Let administration commands use a cluster that is too old to sign its answers
+    #[arg(long, global = true, env = "COFFER_ALLOW_UNSIGNED", hide_short_help = true, value_parser = clap::builder::BoolishValueParser::new())]
+    pub(crate) allow_unsigned: bool,
     /// Print machine-readable JSON
     #[arg(long, global = true)]
     pub(crate) json: bool,

@@ -51,7 +51,7 @@ impl Engine {
         let change = Change { key: name.clone(), expected: Some(account.user.hash), leaf };
         let op = PlannedOp::new(Op::UpdateUser { user: change }, vec![keyring]);
         let signer = (name, user.principal, &account.opened.keyring.identity);
-        let outcome = self.submit_as(signer, &account.clock, &[op], None).await?;
+        let outcome = self.submit_as(signer, &account.clock, &[op]).await?;
         outcome.map(drop).map_err(|rejection| ClientError::rejected(rejection, name.as_str()))
     }
 }

@@ -121,7 +121,7 @@ impl Engine {
         let (_, op) = keys.record(&state, (&user.leaf, user.hash), sealed, login_record);
         let signer = (name, principal, &opened.keyring.identity);
         let outcome =
-            self.submit_as(signer, &clock, &[op], Some(CheckPolicy::Confirmation)).await?;
+            self.change_credentials(signer, &clock, &[op], CheckPolicy::Confirmation).await?;
         outcome.map_err(|rejection| ClientError::rejected(rejection, name.as_str()))?;
         Ok(Registered { recovery_code })
     }

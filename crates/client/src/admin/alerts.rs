@@ -1,5 +1,8 @@
-//! Attack detection findings and decoy files. Findings come from the metadata leader and are not verified.
+//! Attack detection findings and decoy files. Findings come from the metadata leader and are not verified. A change of
+//! the settings succeeds only with the leader's signed acknowledgement.
 
+use coffer_crypto::random::random_bytes;
+use coffer_model::acknowledgement::{Acknowledged, Nonce};
 use coffer_model::audit::{AlertAction, AlertRequest, EVENT_QUERY_MS_MAX};
 use coffer_model::id::InodeId;
 use coffer_model::name::RemotePath;
@@ -9,7 +12,7 @@ use coffer_proto::v1 as pb;
 use coffer_service::grpc::status::{Reason, known_reason};
 use tonic::Status;
 
-use crate::admin::Administration;
+use crate::admin::{Administration, signature_message};
 use crate::session::Session;
 use crate::transport::Transport;
 use crate::types::clock::wall_clock_ms;
@@ -55,21 +58,23 @@ impl Session {
         let stat = self.stat(path).await?;
         let inode = stat.inode.filter(|_| stat.kind == Kind::File);
         let inode = inode.ok_or_else(|| ClientError::NotAFile { what: path.to_string() })?;
-        let request =
-            pb::WatchFileRequest { inode: inode.as_bytes().to_vec().into(), ..Default::default() };
-        let connection = self.connection();
-        match connection
-            .transport
-            .watch_file(Some(&connection.login().credentials), request)
-            .await
-            .map_err(rejected)
-        {
-            Err(ClientError::Denied { .. }) => Err(ClientError::Denied {
+        let nonce: Nonce = random_bytes();
+        let request = pb::WatchFileRequest {
+            inode: inode.as_bytes().to_vec().into(),
+            nonce: nonce.to_vec().into(),
+            ..Default::default()
+        };
+        let (connection, login) = (self.connection(), self.connection().login());
+        let response = connection.transport.watch_file(Some(&login.credentials), request).await;
+        let response = response.map_err(|status| match rejected(status) {
+            ClientError::Denied { .. } => ClientError::Denied {
                 what: "a decoy must be in your home, or in the home of a group that you administer"
                     .to_owned(),
-            }),
-            result => result.map(drop),
-        }
+            },
+            error => error,
+        })?;
+        let expected = (&nonce, &Acknowledged::Decoy(inode));
+        connection.members.check_acknowledgement(&response.acknowledgement, expected, None).await
     }
 }
 
@@ -96,10 +101,17 @@ impl Administration {
         any_network: bool,
     ) -> Result<(), ClientError> {
         let action = AlertAction::ExpectFinding { id: id.to_owned(), until_ms, any_network };
-        let administrator = self.sign_alert(administrator, action);
-        let request =
-            pb::ExpectFindingRequest { id: id.to_owned(), until_ms, any_network, administrator };
-        self.transport.expect_finding(None, request).await.map(drop).map_err(rejected)
+        let nonce: Nonce = random_bytes();
+        let request = pb::ExpectFindingRequest {
+            id: id.to_owned(),
+            until_ms,
+            any_network,
+            administrator: self.sign_alert(administrator, action.clone()),
+            nonce: nonce.to_vec().into(),
+        };
+        let response = self.transport.expect_finding(None, request).await.map_err(rejected)?;
+        let expected = (&nonce, &Acknowledged::Alert(&action));
+        self.members.check_acknowledgement(&response.acknowledgement, expected, None).await
     }
 
     /// Lists all decoy files.
@@ -123,10 +135,15 @@ impl Administration {
         administrator: &(dyn Signer + Sync),
         file: InodeId,
     ) -> Result<(), ClientError> {
-        let administrator = self.sign_alert(administrator, AlertAction::UnwatchFile(file));
-        let request =
-            pb::UnwatchFileRequest { inode: file.as_bytes().to_vec().into(), administrator };
-        self.transport.unwatch_file(None, request).await.map(drop).map_err(rejected)
+        let (action, nonce): (_, Nonce) = (AlertAction::UnwatchFile(file), random_bytes());
+        let request = pb::UnwatchFileRequest {
+            inode: file.as_bytes().to_vec().into(),
+            administrator: self.sign_alert(administrator, action.clone()),
+            nonce: nonce.to_vec().into(),
+        };
+        let response = self.transport.unwatch_file(None, request).await.map_err(rejected)?;
+        let expected = (&nonce, &Acknowledged::Alert(&action));
+        self.members.check_acknowledgement(&response.acknowledgement, expected, None).await
     }
 
     fn sign_alert(
@@ -135,14 +152,8 @@ impl Administration {
         action: AlertAction,
     ) -> Option<pb::AlertSignature> {
         let signed_until_ms = wall_clock_ms().saturating_add(EVENT_QUERY_MS_MAX / 2);
-        let (key, signature) =
-            AlertRequest { action, signed_until_ms }.sign(&self.cluster(), administrator);
-        let (key, signature) =
-            (key.as_bytes().to_vec().into(), signature.as_bytes().to_vec().into());
-        Some(pb::AlertSignature {
-            signed_until_ms,
-            signature: Some(pb::AdministratorSignature { key, signature }),
-        })
+        let signed = AlertRequest { action, signed_until_ms }.sign(&self.cluster(), administrator);
+        Some(pb::AlertSignature { signed_until_ms, signature: Some(signature_message(&signed)) })
     }
 }
 

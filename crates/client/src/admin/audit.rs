@@ -1,7 +1,7 @@
 //! Reads the audit log. Each member stores the events from its time as leader, so all members are queried and their
 //! events merged.
 //!
-//! Events are unverified server reports, unlike a path's history ([`crate::history::versions`]), which its authors
+//! Events are servers' reports, unlike a path's history ([`crate::history::versions`]), which its authors
 //! sign. [`seals`] detects events that were modified or removed after they were written.
 
 pub(crate) mod names;
@@ -9,16 +9,19 @@ mod seals;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use coffer_crypto::random::random_bytes;
+use coffer_model::acknowledgement::{Acknowledged, Nonce};
 use coffer_model::audit::{EVENT_QUERY_MS_MAX, EventQuery};
 use coffer_model::hash::payload_hash;
-use coffer_model::id::{ClusterId, InodeId};
+use coffer_model::id::InodeId;
 use coffer_model::signing::Signer;
 use coffer_proto::v1 as pb;
 use serde_json::Value;
 
 pub use self::seals::{LogCheck, LogReport};
-use crate::admin::Administration;
+use crate::admin::{Administration, signature_message};
 use crate::metadata::connection::Connection;
+use crate::metadata::verify::Members;
 use crate::session::Session;
 use crate::transport::Transport;
 use crate::types::clock::wall_clock_ms;
@@ -112,7 +115,7 @@ fn list(value: &Value) -> impl Iterator<Item = &Value> {
 
 enum Requester<'a> {
     User(&'a Connection),
-    Administrator(ClusterId, &'a (dyn Signer + Sync)),
+    Administrator(&'a (dyn Signer + Sync)),
 }
 
 /// A paging cursor over one member's events.
@@ -138,12 +141,15 @@ impl MemberCursor {
 /// The merged events of all members, oldest first.
 pub struct AuditEvents<'a> {
     transport: &'a dyn Transport,
+    verifier: &'a Members,
     requester: Requester<'a>,
     query: EventQuery,
     members: Vec<MemberCursor>,
     silent: BTreeMap<String, String>,
-    /// Whether to return duplicates of events that two members both store.
-    keeps_duplicates: bool,
+    /// Whether each page must be signed by its member, and duplicates of events that two members store are returned.
+    is_exact: bool,
+    /// The latest time before which a member says that events may have expired.
+    expired_before_ms: u64,
     recent_order: VecDeque<String>,
     recent_keys: BTreeSet<String>,
 }
@@ -157,7 +163,9 @@ impl Session {
         query: EventQuery,
     ) -> Result<AuditEvents<'a>, ClientError> {
         let connection = self.connection();
-        AuditEvents::begin(&*connection.transport, Requester::User(connection), query).await
+        let (members, requester) = (&connection.members, Requester::User(connection));
+        members.descriptors.knows_later(members.descriptors.get().number).await?;
+        AuditEvents::begin(&*connection.transport, members, requester, query).await
     }
 }
 
@@ -169,14 +177,15 @@ impl Administration {
         administrator: &'a (dyn Signer + Sync),
         query: EventQuery,
     ) -> Result<AuditEvents<'a>, ClientError> {
-        let requester = Requester::Administrator(self.cluster(), administrator);
-        AuditEvents::begin(self.transport(), requester, query).await
+        let requester = Requester::Administrator(administrator);
+        AuditEvents::begin(&*self.transport, &self.members, requester, query).await
     }
 }
 
 impl<'a> AuditEvents<'a> {
     async fn begin(
         transport: &'a dyn Transport,
+        verifier: &'a Members,
         requester: Requester<'a>,
         query: EventQuery,
     ) -> Result<Self, ClientError> {
@@ -186,41 +195,48 @@ impl<'a> AuditEvents<'a> {
             .map_err(|error| ClientError::of_status(&error))?;
         let mut unreachable = BTreeMap::new();
         let mut members = Vec::new();
-        for member in status.members {
-            if !query.member.is_empty() && query.member != member.id {
+        // The status is unsigned, so it must not be able to hide a member.
+        for member in verifier.descriptors.get().members.iter().map(|it| it.id.to_string()) {
+            if !query.member.is_empty() && query.member != member {
                 continue;
             }
             // Do not wait for a call that would time out.
-            if !member.reachable {
-                unreachable.insert(member.id.clone(), "unreachable".to_owned());
+            let is_reachable = status.members.iter().any(|it| it.id == member && it.reachable);
+            if !is_reachable {
+                unreachable.insert(member.clone(), "unreachable".to_owned());
             }
             members.push(MemberCursor {
-                member: member.id,
+                member,
                 token: String::new(),
                 events: VecDeque::new(),
-                is_exhausted: !member.reachable,
+                is_exhausted: !is_reachable,
                 fetched_with: String::new(),
                 last_digest: String::new(),
             });
         }
-        let (recent_order, recent_keys, keeps_duplicates) =
-            (VecDeque::new(), BTreeSet::new(), false);
         Ok(Self {
             transport,
+            verifier,
             requester,
             members,
             query,
             silent: unreachable,
-            keeps_duplicates,
-            recent_order,
-            recent_keys,
+            is_exact: false,
+            expired_before_ms: 0,
+            recent_order: VecDeque::new(),
+            recent_keys: BTreeSet::new(),
         })
     }
 
-    /// Returns events as stored, including duplicates, for a [`LogCheck`].
+    /// Returns events as stored, including duplicates, for a [`LogCheck`]. Each page must be signed by its member.
     #[must_use]
     pub fn as_stored(self) -> Self {
-        Self { keeps_duplicates: true, ..self }
+        Self { is_exact: true, ..self }
+    }
+
+    /// For one member and series: the time before which events may have expired.
+    pub const fn expired_before_ms(&self) -> u64 {
+        self.expired_before_ms
     }
 
     pub fn members(&self) -> Vec<String> {
@@ -281,7 +297,7 @@ impl<'a> AuditEvents<'a> {
             };
             // After a leader change, two members may store the same event.
             let instance = event.text("instance").unwrap_or_default();
-            let number = event.text("seq").filter(|_| !self.keeps_duplicates);
+            let number = event.text("seq").filter(|_| !self.is_exact);
             let Some(number) = number else { return Ok(Some(event)) };
             let key = format!("{instance} {number}");
             if !self.recent_keys.insert(key.clone()) {
@@ -305,25 +321,11 @@ impl<'a> AuditEvents<'a> {
             page_size: PAGE_SIZE,
             ..self.query.clone()
         };
-        let response = match &self.requester {
-            Requester::User(connection) => {
-                let login = connection.login();
-                self.transport.list_events(Some(&login.credentials), request(query, None)).await
-            }
-            Requester::Administrator(cluster, signer) => {
-                let signed_until_ms = wall_clock_ms().saturating_add(EVENT_QUERY_MS_MAX / 2);
-                let query = EventQuery { signed_until_ms, ..query };
-                let (key, signature) = query.sign(cluster, *signer);
-                let signature = pb::AdministratorSignature {
-                    key: key.as_bytes().to_vec().into(),
-                    signature: signature.as_bytes().to_vec().into(),
-                };
-                self.transport.list_events(None, request(query, Some(signature))).await
-            }
-        };
+        let response = self.fetch(query).await;
         let cursor = &mut self.members[index];
-        match response.map_err(|error| ClientError::of_status(&error)) {
+        match response {
             Ok(response) => {
+                self.expired_before_ms = self.expired_before_ms.max(response.expired_before_ms);
                 cursor.is_exhausted = response.next_page_token.is_empty();
                 cursor.fetched_with =
                     std::mem::replace(&mut cursor.token, response.next_page_token);
@@ -349,6 +351,35 @@ impl<'a> AuditEvents<'a> {
             Err(error) => return Err(error),
         }
         Ok(())
+    }
+
+    async fn fetch(&self, mut query: EventQuery) -> Result<pb::ListEventsResponse, ClientError> {
+        let (login, signature) = match &self.requester {
+            Requester::User(connection) => (Some(connection.login()), None),
+            Requester::Administrator(signer) => {
+                query.signed_until_ms = wall_clock_ms().saturating_add(EVENT_QUERY_MS_MAX / 2);
+                (None, Some(signature_message(&query.sign(&self.verifier.cluster(), *signer))))
+            }
+        };
+        let nonce: Option<Nonce> = self.is_exact.then(random_bytes);
+        let request = pb::ListEventsRequest {
+            nonce: nonce.map(Vec::from).unwrap_or_default().into(),
+            ..request(query.clone(), signature)
+        };
+        let credentials = login.as_ref().map(|login| &login.credentials);
+        let response = self.transport.list_events(credentials, request).await;
+        let response = response.map_err(|status| ClientError::of_status(&status))?;
+        if let Some(nonce) = nonce {
+            let page = Acknowledged::Events {
+                query: &query,
+                events: &response.events,
+                next_page_token: &response.next_page_token,
+                expired_before_ms: response.expired_before_ms,
+            };
+            let (signed, member) = (&response.acknowledgement, query.member.parse().ok());
+            self.verifier.check_acknowledgement(signed, (&nonce, &page), member).await?;
+        }
+        Ok(response)
     }
 }
 

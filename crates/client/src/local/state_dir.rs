@@ -52,6 +52,11 @@ impl StateDir {
     pub(crate) fn of_user(&self, cluster: &ClusterId, name: &UserName) -> Option<PathBuf> {
         Some(self.0.as_ref()?.join(cluster.to_string()).join(name.as_str()))
     }
+
+    /// The directory of the administration commands for one cluster. No user name contains `@`.
+    pub(crate) fn of_administration(&self, cluster: &ClusterId) -> Option<PathBuf> {
+        Some(self.0.as_ref()?.join(cluster.to_string()).join("@administration"))
+    }
 }
 
 pub(crate) fn make_parent(path: &Path) -> Result<(), ClientError> {

@@ -47,7 +47,9 @@ use self::identity::Identity;
 pub(crate) use self::identity::user_record;
 pub(crate) use self::listing::{LIST_ATTEMPTS, ListError, Listing, Position};
 pub use self::members::CosignedCheckpoint;
-pub(crate) use self::members::{CheckPolicy, Descriptors, Members, check_in_background};
+pub(crate) use self::members::{
+    CheckPolicy, Descriptors, Members, Persistence, SIGNATURES_REQUIRED, check_in_background,
+};
 pub(crate) use self::path::{Current, Traced};
 pub(crate) use self::principal::Principal;
 pub(crate) use self::query::{QueryBatcher, id_bytes};

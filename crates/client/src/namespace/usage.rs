@@ -1,6 +1,6 @@
 //! Storage usage and quota of a home. The figures are unsigned server reports, for information only.
 
-use coffer_model::id::{InodeId, PrincipalId};
+use coffer_model::id::InodeId;
 use coffer_model::name::UserName;
 use coffer_proto::v1 as pb;
 
@@ -28,7 +28,8 @@ impl Session {
     pub async fn usage_of(&self, name: &UserName) -> Result<HomeUsage, ClientError> {
         let connection = self.connection();
         let response =
-            find(&*connection.transport, Some(&connection.login().credentials), name).await?;
+            find(&*connection.transport, Some(&connection.login().credentials), name.to_string())
+                .await?;
         let (home, is_own) = (home_in(&response)?, name == self.name());
         // Every home contains its root, so zero means that the figures were withheld. For the user's own home, only a
         // gateway that does not forward the session causes that.
@@ -60,38 +61,20 @@ impl Session {
     }
 }
 
-/// Looks up the root inode of a user's home. Needs no session.
-pub(crate) async fn home_of(
-    transport: &dyn Transport,
-    name: &UserName,
-) -> Result<InodeId, ClientError> {
-    home_in(&find(transport, None, name).await?)
-}
-
-/// Looks up a user's ID. Needs no session.
-pub(crate) async fn principal_of(
-    transport: &dyn Transport,
-    name: &UserName,
-) -> Result<PrincipalId, ClientError> {
-    let response = find(transport, None, name).await?;
-    // Older servers omit this field.
-    PrincipalId::try_from(response.principal.as_ref()).map_err(|_| ClientError::ReleaseMismatch)
-}
-
 /// Whether the server reports that a user's keys are in local custody. Not verified.
 pub(crate) async fn has_local_custody(
     transport: &dyn Transport,
     name: &UserName,
 ) -> Result<bool, ClientError> {
-    Ok(find(transport, None, name).await?.local_custody)
+    Ok(find(transport, None, name.to_string()).await?.local_custody)
 }
 
-async fn find(
+pub(crate) async fn find(
     transport: &dyn Transport,
     session: Option<&Credentials>,
-    name: &UserName,
+    name: String,
 ) -> Result<pb::FindHomeResponse, ClientError> {
-    let request = pb::FindHomeRequest { name: name.as_str().to_owned() };
+    let request = pb::FindHomeRequest { name };
     let response = transport.find_home(session, request).await;
     response.map_err(|status| ClientError::of_status(&status))
 }

@@ -30,7 +30,9 @@ use crate::metadata::commit::PlannedOp;
 use crate::metadata::connection::{Connection, Login};
 use crate::metadata::inode::{Directory, Found};
 use crate::metadata::known_keys::KnownIdentities;
-use crate::metadata::verify::{Checkpoints, Members, Vault, Verifier, check_in_background};
+use crate::metadata::verify::{
+    Checkpoints, Members, Persistence, Vault, Verifier, check_in_background,
+};
 use crate::session::bursts::Bursts;
 use crate::session::listings::ListingCache;
 use crate::session::reports::Reported;
@@ -118,7 +120,7 @@ impl Session {
             &pinned,
             pin,
             user_dir.clone(),
-            Some(LocalKey::of(&secrets.hpke)),
+            Persistence::Session(LocalKey::of(&secrets.hpke)),
         )?;
         let seen = members.seen();
         let connection = Arc::new(Connection {

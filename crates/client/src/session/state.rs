@@ -6,6 +6,9 @@
 //! ```text
 //! file = format: u8 = 2 ‖ length: u32 LE ‖ borsh of Fields ‖ length: u32 LE ‖ secrets
 //! ```
+//!
+//! A login does not revoke the session that it replaces, because running commands still use it. The file `NAME.replaced`
+//! has the borsh list of such sessions' certificates, which are not secret, so that logging out can revoke them too.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -31,6 +34,8 @@ use crate::types::error::ClientError;
 /// Format 1 is not read: sessions last at most 12 hours, so the user simply logs in again.
 const FORMAT: u8 = 2;
 const STATE_BYTES_MAX: u64 = 4 << 20;
+/// Limit on the replaced sessions that are remembered. Only scripts exceed it in 12 hours.
+const REPLACED_MAX: usize = 256;
 /// `statfs` magic numbers of memory file systems.
 const TMPFS_MAGIC: i64 = 0x0102_1994;
 const RAMFS_MAGIC: i64 = 0x8584_58f6;
@@ -145,6 +150,10 @@ fn part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     rest.split_at_checked(usize::try_from(u32::from_le_bytes(*length)).ok()?)
 }
 
+fn is_of_user(signed: &SignedCertificate, state: &SessionState) -> bool {
+    (signed.certificate.cluster, signed.certificate.principal) == (state.cluster(), state.principal)
+}
+
 /// The location of a saved session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionFile {
@@ -197,10 +206,44 @@ impl SessionFile {
         check_directory(dir)
     }
 
-    pub fn save(&self, state: &SessionState) -> Result<(), ClientError> {
+    /// Saves a login. Returns the user of a replaced session that stays open and that logging out will not revoke.
+    pub fn save(&self, state: &SessionState) -> Result<Option<UserName>, ClientError> {
         self.prepare()?;
-        write_atomically(&self.path, &state.encode(), PRIVATE_FILE)
-            .map_err(|error| ClientError::local("write", &self.path, error))
+        let write = |path: &Path, bytes: &[u8]| {
+            write_atomically(path, bytes, PRIVATE_FILE)
+                .map_err(|error| ClientError::local("write", path, error))
+        };
+        let is_open = |it: &SignedCertificate| {
+            *it != state.certificate
+                && it.certificate.expires > state.certificate.certificate.issued
+        };
+        let previous = self.load().ok().filter(|previous| is_open(&previous.certificate));
+        let mut replaced = self.replaced(state);
+        replaced.retain(is_open);
+        let left_open = match previous {
+            Some(it) if is_of_user(&it.certificate, state) && replaced.len() < REPLACED_MAX => {
+                replaced.push(it.certificate);
+                None
+            }
+            previous => previous.map(|previous| previous.name),
+        };
+        if !replaced.is_empty() {
+            write(&self.replaced_path(), &coffer_model::encoding::encode(&replaced))?;
+        }
+        write(&self.path, &state.encode())?;
+        Ok(left_open)
+    }
+
+    /// The sessions of the same user that `state` has replaced in this file.
+    pub fn replaced(&self, state: &SessionState) -> Vec<SignedCertificate> {
+        let bytes = fs::read(self.replaced_path()).unwrap_or_default();
+        let mut replaced: Vec<SignedCertificate> = borsh::from_slice(&bytes).unwrap_or_default();
+        replaced.retain(|certificate| is_of_user(certificate, state));
+        replaced
+    }
+
+    fn replaced_path(&self) -> PathBuf {
+        self.path.with_added_extension("replaced")
     }
 
     /// Reads the session. Fails with [`ClientError::NotLoggedIn`] if there is none.
@@ -226,6 +269,7 @@ impl SessionFile {
     /// Overwrites and removes the session, if there is one.
     pub fn wipe(&self) -> Result<(), ClientError> {
         let local = |error| ClientError::local("wipe", &self.path, error);
+        let _ = fs::remove_file(self.replaced_path());
         let opened = OpenOptions::new().write(true).custom_flags(nofollow()).open(&self.path);
         match opened {
             Ok(mut file) => {

@@ -1,6 +1,6 @@
 //! The session's API for cross-checks and verification status.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::Session;
 use crate::local::state_dir::StateDir;
@@ -80,8 +80,17 @@ pub fn forget_verified_state(
 ) -> Result<(), ClientError> {
     let Some(dir) = state_dir.of_user(&login.cluster(), login.name()) else { return Ok(()) };
     let dir = timeline::open(&dir, &login.pinned.followed()?.recoveries)?;
-    let inventory = (!keep_inventory).then_some(inventory::FOLDER);
-    for path in VERIFIED_STATE.into_iter().chain(inventory).map(|name| dir.join(name)) {
+    forget_log(&dir)?;
+    if keep_inventory { Ok(()) } else { remove_all(&dir, &[inventory::FOLDER]) }
+}
+
+/// Forgets the log and the versions that are recorded in a timeline's directory.
+pub(crate) fn forget_log(dir: &Path) -> Result<(), ClientError> {
+    remove_all(dir, &VERIFIED_STATE)
+}
+
+fn remove_all(dir: &Path, names: &[&str]) -> Result<(), ClientError> {
+    for path in names.iter().map(|name| dir.join(name)) {
         let removed = if path.is_dir() {
             std::fs::remove_dir_all(&path)
         } else {

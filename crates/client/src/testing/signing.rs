@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use coffer_metadata_core::{MemoryTables, query};
+use coffer_metadata_core::{MemoryTables, query, sessions};
 use coffer_model::answer::{
     ANSWER_FORMAT, LogHead, Logged, Method, Request, Statement, answer_hash,
 };
@@ -117,6 +117,11 @@ impl FakeCluster {
                 logged = response.as_ref().ok().and_then(|it| self.logged(it.revision));
                 self.draft(request, response, None)
             }
+            Method::Inquire => {
+                let response =
+                    self.handle_inquiry(session.unwrap(), decode_message(message).unwrap());
+                self.draft(request, response, None)
+            }
             Method::Check => {
                 self.count_call("check");
                 let Check { claims } = decode("check", &message).unwrap();
@@ -143,6 +148,30 @@ impl FakeCluster {
             logged,
         });
         Ok(reply)
+    }
+
+    /// Answers an inquiry about sessions, the only kind that a session makes.
+    fn handle_inquiry(
+        &self,
+        session: &Credentials,
+        request: pb::InquiryRequest,
+    ) -> Result<pb::InquiryResponse, Status> {
+        let Some(pb::inquiry_request::Subject::Sessions(page)) = request.subject else {
+            return Err(Status::invalid_argument("not simulated"));
+        };
+        let tables = &self.state().tables;
+        let user = self.principal(tables, session)?.principal;
+        let (found, next) = sessions::open_sessions(tables, &user, &page.after).unwrap();
+        let open = found.iter().map(|it| pb::IndexedSession {
+            certificate: encode(&it.certificate).into(),
+            sequence: it.sequence,
+        });
+        Ok(pb::InquiryResponse {
+            revision: query::revision(tables).unwrap(),
+            sessions: open.collect(),
+            next_sessions: next.into(),
+            ..Default::default()
+        })
     }
 
     /// Builds the unsigned reply, and records the honest one for the other members.

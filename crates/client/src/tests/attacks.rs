@@ -560,7 +560,7 @@ async fn session_file_requires_private_tmpfs() {
     };
     // A file on disk is rejected.
     let disk = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-    assert!(rejected(SessionFile::at(disk.path().join("session")).save(&state)));
+    assert!(rejected(SessionFile::at(disk.path().join("session")).save(&state).map(drop)));
     assert!(!disk.path().join("session").exists());
 
     // A private file in memory is accepted.
@@ -583,7 +583,7 @@ async fn session_file_requires_private_tmpfs() {
     std::fs::set_permissions(file.path(), mode(0o600)).unwrap();
     let dir = file.path().parent().unwrap();
     std::fs::set_permissions(dir, mode(0o755)).unwrap();
-    assert!(cannot_load() && rejected(file.save(&state)));
+    assert!(cannot_load() && rejected(file.save(&state).map(drop)));
     std::fs::set_permissions(dir, mode(0o700)).unwrap();
     let saved_path = dir.join("aside");
     std::fs::rename(file.path(), &saved_path).unwrap();

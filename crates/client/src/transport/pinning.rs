@@ -107,11 +107,12 @@ impl Pinned {
     }
 
     /// Connects to the cluster at `endpoint`. Pins it in `state_dir` on first contact, and otherwise checks it against
-    /// the pin.
+    /// the pin. A cluster that is not the `expected` one is not pinned.
     #[boxed]
     pub async fn connect_and_pin(
         endpoint: &Endpoint,
         state_dir: &StateDir,
+        expected: Option<ClusterId>,
     ) -> Result<Self, ClientError> {
         let path = pin_path(state_dir, &endpoint.server);
         let known = match &path {
@@ -155,6 +156,10 @@ impl Pinned {
         let response = get_descriptor(&transport, 0).await?;
         let descriptor: SignedDescriptor = decode("cluster descriptor", &response.descriptor)?;
         let (cluster, first) = descriptor.verify_first(pinned)?;
+        if let Some(expected) = expected.filter(|expected| *expected != cluster) {
+            let why = format!("{} serves cluster {cluster}, not {expected}", endpoint.server);
+            return Err(ClientError::WrongCluster { why });
+        }
         let latest = first.follow(&cluster, &successors)?;
         let (latest, new_successors) = fetch_successors(&transport, &cluster, latest).await?;
         successors.extend(new_successors);

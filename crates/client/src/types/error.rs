@@ -258,6 +258,19 @@ impl ClientError {
         }
     }
 
+    /// Adds advice to an outage or a failed verification, in place of the advice to try again.
+    pub(crate) fn with_advice(mut self, advice: &str) -> Self {
+        if let Self::Unavailable { detail: text }
+        | Self::Connect { why: text, .. }
+        | Self::Tampered { what: text }
+        | Self::RolledBack { what: text }
+        | Self::Contradicted { what: text, .. } = &mut self
+        {
+            *text = format!("{}; {advice}", text.trim_end_matches("; try again later"));
+        }
+        self
+    }
+
     /// Converts the rejection of an op on `subject`.
     pub(crate) fn rejected(rejection: Rejection, subject: &str) -> Self {
         let what = subject.to_owned();

@@ -16,6 +16,8 @@ const REPEAT_AFTER: Duration = Duration::from_secs(600);
 pub enum Warning {
     /// The cluster does not sign its answers, or a gateway hides that it does.
     Unsigned,
+    /// The members sign answers about files, but are too old to sign those about accounts and administration.
+    EarlierRelease,
     /// No second member confirmed an answer.
     Unconfirmed,
     /// A check in the background found a contradiction.
@@ -29,6 +31,7 @@ impl Warning {
     pub const fn name(&self) -> &'static str {
         match self {
             Self::Unsigned => "unsigned",
+            Self::EarlierRelease => "earlier_release",
             Self::Unconfirmed => "unconfirmed",
             Self::Contradicted(_) => "contradicted",
             Self::Recovered => "recovered",
@@ -58,12 +61,18 @@ impl fmt::Display for Warning {
                 "this cluster does not sign its answers, so a server could hide files or drop changes unnoticed; ask \
                  the administrator to upgrade it",
             ),
+            Self::EarlierRelease => f.write_str(
+                "the metadata members are of an earlier release, so this result is not signed and may be incomplete; \
+                 upgrade the cluster",
+            ),
             Self::Unconfirmed => f.write_str(
                 "no second metadata member confirmed the answers; changes will be checked again later (see `coffer \
                  doctor`)",
             ),
             Self::Contradicted(error) => error.fmt(f),
-Self::Recovered => f.write_str("the cluster was recovered from an older state; log in again to see which changes are lost"),
+            Self::Recovered => f.write_str(
+                "the cluster was recovered from an older state; log in again to see which changes are lost",
+            ),
         }
     }
 }

@@ -16,6 +16,7 @@ use self::pages::*;
 use borsh::BorshDeserialize;
 use coffer_model::SUITE;
 use coffer_model::access::{AccessLeaf, FormerKey, MemberKey, ParentKey};
+use coffer_model::acknowledgement::Acknowledged;
 use coffer_model::answer::{self, LogHead, Logged, Method, Refusal, Request, Statement};
 use coffer_model::audit::{AlertAction, AlertRequest, EventQuery, SealChain};
 use coffer_model::bundle::{
@@ -351,6 +352,9 @@ fn answers(vectors: &mut Vectors) {
         json!({"response": to_hex(&payload("response"))}),
     );
     vectors.signature("signature of the statement", &member(0), Domain::Answer, &bytes);
+    let acknowledged = (member_id(0), [7u8; 16], Acknowledged::Decoy(InodeId::from_bytes([9; 16])));
+    let (domain, bytes) = (Domain::Acknowledgement, encode(&acknowledged));
+    vectors.signature("signature of an acknowledged decoy", &member(0), domain, &bytes);
     let signed = statement.sign(&cluster(), &member(0));
     let subjects = [Subject::Head, Subject::Write, Subject::Read { request, message }];
     let claims = subjects.map(|subject| Claim { signed: signed.clone(), subject }).to_vec();

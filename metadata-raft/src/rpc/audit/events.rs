@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use coffer_metadata_core::query;
 use coffer_model::access::EVERYBODY;
+use coffer_model::acknowledgement::Acknowledged;
 use coffer_model::audit::EventQuery;
 use coffer_model::id::{MemberId, PrincipalId};
 use coffer_model::name::UserName;
@@ -15,8 +16,10 @@ use serde::Deserialize;
 use tonic::{Code, Request, Response, Status};
 
 use super::{Audit, overseen_by};
+use crate::audit::files::expired_before_ms;
 use crate::audit::search::{SearchRequest, page};
 use crate::audit::view::{Person, Viewer, Visibility};
+use crate::cluster::clock::unix_ms;
 use crate::context::status::{invalid, store_failed};
 use crate::context::{Route, authorised, reading};
 use crate::rpc::directory::queries::inode;
@@ -84,7 +87,8 @@ impl Audit {
         if query.page_token.is_empty() {
             self.collect_pending(proof.clone()).await;
         }
-        let confirmed = self.view().await?;
+        let (confirmed, audit) = (self.view().await?, self.clone());
+        let nonce = request.into_inner().nonce;
         let answer = reading(move || {
             let view = &confirmed.view;
             let viewer = match &proof {
@@ -114,16 +118,17 @@ impl Audit {
                 token: query.page_token.clone(),
             };
             let visibility = Visibility { viewer, query, person };
-            let found = page(&folder, &search, |line| visibility.show(line)).map_err(|error| {
-                tracing::error!(%error, "cannot read the cluster audit log");
-                let text = "this metadata member cannot read its audit log";
-                status(Code::Unavailable, Reason::StoreFailed, text, &[])
-            })?;
+            let found = page(&folder, &search, |line| visibility.show(line)).map_err(unreadable)?;
             let text = "the page token belongs to a different listing";
             let found = found.map_err(|_| invalid(Reason::PageToken, text))?;
             let mut answer = pb::ListEventsResponse {
                 next_page_token: found.next.unwrap_or_default(),
                 member: me,
+                expired_before_ms: match search.series[..] {
+                    [series] => expired_before_ms(&folder, series, audit.keep, unix_ms())
+                        .map_err(unreadable)?,
+                    _ => 0,
+                },
                 ..pb::ListEventsResponse::default()
             };
             for line in &found.lines {
@@ -147,6 +152,13 @@ impl Audit {
                 }
             }
             answer.events = found.lines;
+            let subject = Acknowledged::Events {
+                query: &visibility.query,
+                events: &answer.events,
+                next_page_token: &answer.next_page_token,
+                expired_before_ms: answer.expired_before_ms,
+            };
+            answer.acknowledgement = audit.acknowledge(&nonce, &subject);
             Ok(answer)
         });
         Ok(Response::new(answer.await?))
@@ -165,6 +177,12 @@ impl Audit {
             .map(|other| Some(other.id))
             .ok_or_else(|| status(Code::NotFound, Reason::NoMember, text, &[]))
     }
+}
+
+fn unreadable(error: std::io::Error) -> Status {
+    tracing::error!(%error, "cannot read the cluster audit log");
+    let text = "this metadata member cannot read its audit log";
+    status(Code::Unavailable, Reason::StoreFailed, text, &[])
 }
 
 /// The plain and hashed forms of a user name in the audit log.

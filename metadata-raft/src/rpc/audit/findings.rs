@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coffer_detect::{Alerts, AlertsError, Finding, Id, Rule, Scope, Subject, marks};
 use coffer_metadata_core::query;
+use coffer_model::acknowledgement::Acknowledged;
 use coffer_model::audit::AlertAction;
 use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::object::Kind;
@@ -92,10 +93,10 @@ impl Audit {
         request: Request<pb::ExpectFindingRequest>,
     ) -> Result<pb::ExpectFindingResponse, Status> {
         let note = note_of(&request);
-        let pb::ExpectFindingRequest { id, until_ms, any_network, administrator } =
+        let pb::ExpectFindingRequest { id, until_ms, any_network, administrator, nonce } =
             request.into_inner();
         let action = AlertAction::ExpectFinding { id: id.clone(), until_ms, any_network };
-        self.authorise(action, administrator.as_ref(), &note)?;
+        self.authorise(action.clone(), administrator.as_ref(), &note)?;
         let now_ms = unix_ms();
         if until_ms > now_ms + EXPECT_MS_MAX {
             return Err(invalid(
@@ -115,7 +116,8 @@ impl Audit {
             Ok(())
         })
         .await?;
-        Ok(pb::ExpectFindingResponse {})
+        let acknowledgement = self.acknowledge(&nonce, &Acknowledged::Alert(&action));
+        Ok(pb::ExpectFindingResponse { acknowledgement })
     }
 
     pub(super) async fn add_decoy(
@@ -146,9 +148,11 @@ impl Audit {
             }
         });
         let (user, home) = checked.await?;
+        let subject = Acknowledged::Decoy(file);
         let (file, home, user) = (Id(*file.as_bytes()), Id(*home.as_bytes()), Id(*user.as_bytes()));
         self.change(|alerts| alerts.add_decoy(file, home, user, unix_ms())).await?;
-        Ok(pb::WatchFileResponse {})
+        let acknowledgement = self.acknowledge(&request.get_ref().nonce, &subject);
+        Ok(pb::WatchFileResponse { acknowledgement })
     }
 
     pub(super) async fn decoys(
@@ -176,7 +180,8 @@ impl Audit {
     ) -> Result<pb::UnwatchFileResponse, Status> {
         let (note, message) = (note_of(&request), request.into_inner());
         let file = inode(&message.inode)?;
-        self.authorise(AlertAction::UnwatchFile(file), message.administrator.as_ref(), &note)?;
+        let action = AlertAction::UnwatchFile(file);
+        self.authorise(action.clone(), message.administrator.as_ref(), &note)?;
         note.acts(vec![act_on("unwatch_file", Some(&file))]);
         self.change(|alerts| {
             alerts.remove_decoy(Id(*file.as_bytes()), unix_ms())?;
@@ -184,7 +189,8 @@ impl Audit {
             Ok(())
         })
         .await?;
-        Ok(pb::UnwatchFileResponse {})
+        let acknowledgement = self.acknowledge(&message.nonce, &Acknowledged::Alert(&action));
+        Ok(pb::UnwatchFileResponse { acknowledgement })
     }
 
     /// Records a client's report as an audit event, from which the detector raises a finding.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use coffer_metadata_core::query;
-use coffer_model::answer::{Request, answer_hash, message_hash};
+use coffer_model::answer::{Method, Request, answer_hash, message_hash};
 use coffer_model::check::{Check, Claim, READS_PER_CHECK, Subject, Verdict, WRITES_PER_CHECK};
 use coffer_model::checkpoint::Checkpoint;
 use coffer_model::encoding::{decode, encode};
@@ -16,7 +16,7 @@ use tonic::Status;
 
 use super::Directory;
 use super::lookup::Lookup;
-use super::signed::{Draft, malformed};
+use super::signed::{Draft, malformed, no_session, parse};
 use crate::context::status::{invalid, store_failed, tree_failed};
 use crate::context::{authorised, reading};
 use crate::storage::store::View;
@@ -113,12 +113,21 @@ impl Checker {
         request: &Request,
         message: Vec<u8>,
     ) -> Option<Hash> {
-        let proof =
-            self.proof.clone().filter(|proof| Some(proof.certificate) == request.session)?;
-        let repeats_in = Some(Arc::clone(&self.present));
+        let proof = self.proof.clone().filter(|proof| Some(proof.certificate) == request.session);
         // The original call is in the audit log already.
-        let lookup = Lookup { repeats_in, ..self.directory.lookup(view, proof, Note::default()) };
-        let Draft { reply, .. } = lookup.draft(request.method, message.into()).ok()?;
+        let note = Note::default();
+        let draft = match (request.method, proof) {
+            (Method::Inquire, proof) if proof.is_some() == request.session.is_some() => {
+                let (inquiry, proof) = (parse(message.into()).ok()?, proof.ok_or_else(no_session));
+                self.directory.draft_inquiry(&view, inquiry, proof, &note)
+            }
+            (method, proof) => {
+                let repeats_in = Some(Arc::clone(&self.present));
+                let lookup = Lookup { repeats_in, ..self.directory.lookup(view, proof?, note) };
+                lookup.draft(method, message.into())
+            }
+        };
+        let Draft { reply, .. } = draft.ok()?;
         Some(answer_hash(reply.refused, &reply.answer))
     }
 }

@@ -16,6 +16,7 @@ use coffer_service::grpc::watch::{set_wrapped_method, wraps};
 use coffer_service::observe::audit::{Note, note_of, note_outcomes};
 use tonic::{Code, Request, Response, Status};
 
+use super::inquiry::needs_leader;
 use super::lookup::Lookup;
 use super::{Directory, client};
 use crate::context::status::{invalid, store_failed, tree_failed};
@@ -30,7 +31,7 @@ pub(super) struct Draft {
     pub(super) logged: Option<Logged>,
     /// False if honest members may answer differently. The signed statement then has format 0, which is never
     /// cross-checked.
-    is_repeatable: bool,
+    pub(super) is_repeatable: bool,
 }
 
 impl Draft {
@@ -38,14 +39,14 @@ impl Draft {
         Self { reply, revision: None, logged: None, is_repeatable: true }
     }
 
-    fn of_response(response: impl Signable) -> Self {
+    pub(super) fn of_response(response: impl Signable) -> Self {
         let revision = Some(response.revision());
         Self { revision, ..Self::new(reply_with(response)) }
     }
 
     /// Builds a signed error response. Retryable and internal errors are returned unsigned, for the gateway or client
     /// to retry.
-    fn of_refusal(error: Status, note: &Note) -> Result<Self, Status> {
+    pub(super) fn of_refusal(error: Status, note: &Note) -> Result<Self, Status> {
         if is_retryable(&error) || error.code() == Code::Internal {
             return Err(error);
         }
@@ -97,7 +98,9 @@ impl Lookup {
                 self.list(&message).map(Draft::of_response)
             }
             Method::ListVersions => self.versions(&parse(message)?).map(Draft::of_response),
-            Method::Submit | Method::Check => return Err(invalid(Reason::Invalid, "not a read")),
+            Method::Submit | Method::Check | Method::Inquire => {
+                return Err(invalid(Reason::Invalid, "not a read"));
+            }
         };
         answered.or_else(|error| {
             Ok(Draft { is_repeatable: !is_later_page, ..Draft::of_refusal(error, &self.note)? })
@@ -109,7 +112,15 @@ pub(super) fn malformed(error: Malformed) -> Status {
     invalid(Reason::Malformed, &error.to_string())
 }
 
-fn parse<M: prost::Message + Default>(message: Bytes) -> Result<M, Status> {
+fn unauthenticated(text: &str) -> Status {
+    status(Code::Unauthenticated, Reason::SessionRequired, text, &[])
+}
+
+pub(super) fn no_session() -> Status {
+    unauthenticated("this call requires a session; log in first")
+}
+
+pub(super) fn parse<M: prost::Message + Default>(message: Bytes) -> Result<M, Status> {
     decode_message(message).map_err(malformed)
 }
 
@@ -133,7 +144,10 @@ impl Directory {
         let route = match header.method {
             Method::Submit => self.context.to_leader(&request)?,
             Method::List => self.route_of_page(&parse(message.clone())?, &request)?,
-            Method::Read | Method::ListVersions | Method::Check => Route::Here,
+            Method::Inquire if needs_leader(&parse(message.clone())?) => {
+                self.context.to_leader(&request)?
+            }
+            Method::Read | Method::ListVersions | Method::Check | Method::Inquire => Route::Here,
         };
         if let Route::At(member) = route {
             return self.forward_signed(member, header.method, request).await;
@@ -163,6 +177,15 @@ impl Directory {
                 })
                 .await
             }
+            Method::Inquire => {
+                let (inquiry, directory) = (parse(message)?, self.clone());
+                let confirmed = self.view().await?;
+                reading(move || {
+                    let draft = directory.draft_inquiry(&confirmed.view, inquiry, proof, &note)?;
+                    draft.sign(&context, &header, &confirmed.view)
+                })
+                .await
+            }
             method => {
                 let work = move |lookup: &Lookup| {
                     lookup.draft(method, message)?.sign(&context, &header, &lookup.view)
@@ -179,11 +202,7 @@ impl Directory {
         request: &Request<pb::AskRequest>,
         header: &answer::Request,
     ) -> Result<Result<SessionProof, Status>, Status> {
-        let unauthenticated =
-            |text| status(Code::Unauthenticated, Reason::SessionRequired, text, &[]);
-        let Some(named) = header.session else {
-            return Ok(Err(unauthenticated("this call requires a session; log in first")));
-        };
+        let Some(named) = header.session else { return Ok(Err(no_session())) };
         match self.context.proof(request)? {
             proof if proof.certificate == named => Ok(Ok(proof)),
             _ => Err(unauthenticated("the request names a different session than its proof")),

@@ -33,18 +33,22 @@ impl Login {
             engine.require_signed_answers();
         }
         let password = password::read_existing(&self.password, &engine, &name).await?;
-        let state = engine.login(&name, &password).await?;
-        console.file()?.save(&state)?;
-        let until = output::log_time_text(state.expires().unix_ms());
+        let mut expires_ms = 0;
+        let log_in = async || {
+            let state = engine.login(&name, &password).await?;
+            expires_ms = state.expires().unix_ms();
+            console.save_login(&state)
+        };
+        console.on_account(&engine, &name, log_in).await?;
         console.report_status(
-            &json!({ "user": name.as_str(), "expires_ms": state.expires().unix_ms() }),
-            &format!("logged in as {name} until {until}"),
+            &json!({ "user": name.as_str(), "expires_ms": expires_ms }),
+            &format!("logged in as {name} until {}", output::log_time_text(expires_ms)),
         );
         if let Ok(session) = console.session() {
             tokio::join!(
                 alerts::notify_at_login(&session),
                 purge::notify_at_login(&session),
-                lost::notify_at_login(&session, state.expires().unix_ms())
+                lost::notify_at_login(&session, expires_ms)
             );
         }
         Ok(())

@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use coffer_client::{Engine, OpenSessions, StateDir};
+use coffer_model::id::ClusterId;
+use coffer_model::name::UserName;
 use serde_json::json;
 
 use crate::command::account::options::{show_code, user_name};
@@ -15,6 +17,9 @@ use crate::ui::{output, password};
 pub(crate) struct Passwd {
     /// The user name [default: the logged-in user]
     name: Option<String>,
+    /// With NAME: accept only the cluster with this ID
+    #[arg(long, value_name = "ID", requires = "name")]
+    cluster: Option<ClusterId>,
     #[command(flatten)]
     password: PasswordArgs,
     /// Read the new password from the first line of a file instead of prompting
@@ -41,18 +46,32 @@ impl Passwd {
     pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let session = console.file()?.load();
         let (name, engine, session) = if let Some(name) = &self.name {
-            (user_name(name)?, console.engine().await?, session.ok())
+            (user_name(name)?, console.engine_of(self.cluster).await?, session.ok())
         } else {
             let state = session?;
             let engine = Engine::from_session(&state, StateDir::standard()?)?;
             (state.name().clone(), engine, Some(state))
         };
-        let old_password = password::read_existing(&self.password, &engine, &name).await?;
+        let is_logged_in_here = session.is_some_and(|state| {
+            *state.name() == name && state.cluster() == engine.pinned().cluster
+        });
+        let change = async || self.change(console, &engine, &name, is_logged_in_here).await;
+        console.on_account(&engine, &name, change).await
+    }
+
+    async fn change(
+        &self,
+        console: &Console,
+        engine: &Engine,
+        name: &UserName,
+        is_logged_in_here: bool,
+    ) -> Result<()> {
+        let old_password = password::read_existing(&self.password, engine, name).await?;
         if self.new_code {
-            let changed = engine.change_recovery_code(&name, &old_password).await?;
+            let changed = engine.change_recovery_code(name, &old_password).await?;
             show_code(
                 console,
-                &name,
+                name,
                 "has a new recovery code; the previous code no longer works",
                 &changed,
             );
@@ -60,15 +79,15 @@ impl Passwd {
         }
         let new_password = password::read_new(self.new_password_file.as_deref())?;
         if self.new_keys {
-            let renewed = engine.renew_user(&name, &old_password, &new_password).await?;
+            let renewed = engine.renew_user(name, &old_password, &new_password).await?;
             // Print the recovery code before anything else can fail: this is the only copy.
             let message =
                 "has a new password and new keys; the previous recovery code no longer works";
-            show_code(console, &name, message, &renewed);
+            show_code(console, name, message, &renewed);
         } else {
             engine
                 .change_password(
-                    &name,
+                    name,
                     &old_password,
                     &new_password,
                     open_sessions(self.keep_sessions),
@@ -78,15 +97,12 @@ impl Passwd {
             console.report_status(&json!({ "user": name.as_str() }), &message);
         }
         // If this user is logged in on this machine, keep them logged in.
-        let is_logged_in_here = session.is_some_and(|state| {
-            *state.name() == name && state.cluster() == engine.pinned().cluster
-        });
         if self.keep_sessions || !is_logged_in_here && !self.new_keys {
             return Ok(());
         }
-        let state = engine.login(&name, &new_password).await?;
+        let state = engine.login(name, &new_password).await?;
         if is_logged_in_here {
-            console.file()?.save(&state)?;
+            console.save_login(&state)?;
         }
         if self.new_keys {
             let session = engine.session(state)?;

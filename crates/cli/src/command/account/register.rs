@@ -30,12 +30,13 @@ impl Register {
         let options = AccountOptions { invite, ..AccountOptions::standard() };
         let engine = self.cluster.engine(console, &name).await?;
         let password = password::read(&self.password, true)?;
-        let registered = engine.register(&name, &password, &options).await?;
-        password::warn_if_short(&password);
-        show_code(console, &name, "created", &registered);
-        let state = engine.login(&name, &password).await?;
-        console.file()?.save(&state)?;
-        Ok(())
+        let register = async || {
+            let registered = engine.register(&name, &password, &options).await?;
+            password::warn_if_short(&password);
+            show_code(console, &name, "created", &registered);
+            console.save_login(&engine.login(&name, &password).await?)
+        };
+        console.on_account(&engine, &name, register).await
     }
 }
 

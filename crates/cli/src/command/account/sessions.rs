@@ -35,18 +35,23 @@ impl SessionCommand {
     }
 
     async fn act(&self, console: &Console, session: &Session) -> Result<()> {
-        let open = session.open_sessions().await?;
+        let mut open = session.open_sessions().await?;
+        if matches!(self, Self::List) {
+            session.add_origins(&mut open).await;
+        }
         match self {
             Self::List if console.global.json => output::json(&open.iter().map(value).collect()),
             Self::List => open.iter().for_each(|info| output::line(&line(info))),
             Self::End { ids, others } => {
-                let revoked = match others {
+                let mut revoked: Vec<_> = match others {
                     true => open.iter().filter(|info| !info.is_current).collect(),
                     false => ids
                         .iter()
                         .map(|id| find_by_prefix(&open, id))
                         .collect::<Result<Vec<_>, _>>()?,
                 };
+                // The current session is needed to revoke the others.
+                revoked.sort_by_key(|info| info.is_current);
                 for info in &revoked {
                     session.end_session(info).await?;
                 }

@@ -37,7 +37,7 @@ pub(crate) struct AcceptArgs {
 }
 
 pub(super) async fn accept(global: &Global, args: AcceptArgs) -> Result<()> {
-    let mut operator = Operator::new(global, args.admin).await?;
+    let mut operator = Operator::for_recovery(global, args.admin).await?;
     let (status, restored) = operator.wait_for_restored(args.replace_nodes).await?;
     let (member, recovery) = waiting_member(&restored)?;
     let digits = |code: &str| code.to_lowercase().replace(|it: char| !it.is_alphanumeric(), "");

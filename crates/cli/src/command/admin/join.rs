@@ -4,17 +4,17 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
-use coffer_client::{Administration, StateDir};
+use coffer_client::ClientError;
 use coffer_join::token::JoinToken;
 use coffer_model::descriptor::ReplacementPolicy;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
 use serde_json::json;
 
-use crate::command::admin::{AdminArgs, Operator, milliseconds, show};
+use crate::command::admin::{AdminArgs, Operator, connect, milliseconds, refresh_or_warn, show};
 use crate::provision::bootstrap;
-use crate::provision::endpoint::endpoint;
 use crate::ui::args::Global;
 use crate::ui::exit::ProposalPending;
+use crate::ui::output;
 
 /// Servers are probed every few seconds, so a shorter delay would be meaningless.
 const REPLACE_AFTER_MS_MIN: u64 = 5_000;
@@ -58,8 +58,8 @@ pub(crate) async fn run(global: Global, command: JoinCommand) -> Result<()> {
             Ok(())
         }
         None => {
-            let endpoint = endpoint(&global, admin.key.dir.as_deref())?;
-            let cluster = Administration::connect(&endpoint, &StateDir::standard()?).await?;
+            let mut cluster = connect(&global, admin.key.dir.as_deref()).await?;
+            refresh_or_warn(&mut cluster).await?;
             let policy = cluster.descriptor().replacement.as_ref();
             let text = policy.map_or("automatic replacement is disabled".to_owned(), policy_text);
             let value = policy.map(|policy| {
@@ -97,11 +97,18 @@ async fn set(
     let policy = ReplacementPolicy { silent_ms_min, join_token };
     let text = policy_text(&policy);
     let changed = operator.change(|next| next.replacement = Some(policy)).await;
-    if let (Err(error), Some(created)) = (&changed, &created)
-        && !error.is::<ProposalPending>()
-    {
-        // Remove the token, since neither a policy nor a proposal refers to it.
-        remove(created)?;
+    if let (Err(error), Some(created)) = (&changed, &created) {
+        let is_unknown =
+            |error: &ClientError| error.is_temporary() || error.is_verification_failure();
+        if error.downcast_ref().is_some_and(is_unknown) {
+            let file = created.display();
+            output::remark(&format!(
+                "{file} is kept, in case the policy with this token takes effect"
+            ));
+        } else if !error.is::<ProposalPending>() {
+            // Neither a policy nor a proposal refers to the token.
+            remove(created)?;
+        }
     }
     changed?;
     operator.report_status(&text);

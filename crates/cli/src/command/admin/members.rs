@@ -159,7 +159,7 @@ pub(crate) async fn member(global: Global, command: MemberCommand) -> Result<()>
         None => None,
         Some(NewMember { machine: Some(name), .. }) if operator.machines.is_none() => {
             let waiting =
-                find_waiting(operator.cluster.status().await?.waiting_members, &name, "member")?;
+                find_waiting(operator.cluster.waiting_servers().await?.members, &name, "member")?;
             let key = public_key_of(&waiting.public_key)?;
             operator
                 .report_status(&format!("adding {} with the public key {key}", waiting.address));

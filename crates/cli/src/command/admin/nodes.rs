@@ -143,7 +143,7 @@ pub(crate) async fn node(global: Global, command: NodeCommand) -> Result<()> {
                 }
                 (Some(name), _, _) => {
                     let node = find_waiting(
-                        operator.cluster.status().await?.waiting_nodes,
+                        operator.cluster.waiting_servers().await?.nodes,
                         &name,
                         "node",
                     )?;
@@ -272,10 +272,13 @@ pub(crate) async fn layout(global: Global, command: LayoutCommand) -> Result<()>
     match command {
         LayoutCommand::Show => Console { global }.layout_show().await,
         LayoutCommand::Apply { admin, anew, wait } => {
-            Operator::with_key(&global, admin).await?.apply_layout(&wait, anew).await
+            let mut operator = Operator::with_key(&global, admin).await?;
+            operator.cluster.refresh().await?;
+            operator.apply_layout(&wait, anew).await
         }
         LayoutCommand::Plan { admin } => {
-            let operator = Operator::with_key(&global, admin).await?;
+            let mut operator = Operator::with_key(&global, admin).await?;
+            operator.cluster.refresh().await?;
             let layouts = operator.cluster.layouts().await?;
             let nodes = &operator.cluster.descriptor().nodes;
             let next = layout::next(&layouts.current, nodes)?;
@@ -345,8 +348,8 @@ impl Operator<'_> {
             let (proven, total) = (proven.count(), in_layout().count());
             let message = format!("{missing} chunks to fetch, {proven} of {total} nodes verified");
             // Do not wait for zero missing chunks: a node verifies up to a feed position, and concurrent writes are
-            // always in flight to some node.
-            if status.former_layouts == 0 {
+            // always in flight to some node. The status is unsigned, so it only says when to check.
+            if status.former_layouts == 0 && self.cluster.layouts().await?.previous.is_empty() {
                 self.report_status("rebalancing complete");
                 return Ok(());
             }

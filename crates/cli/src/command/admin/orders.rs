@@ -7,7 +7,6 @@ use coffer_model::hash::{Hash, payload_hash};
 use coffer_model::name::UserName;
 use coffer_model::order::Decision;
 use coffer_model::retention::RetentionRule;
-use coffer_model::time::LogTime;
 use coffer_service::config::units;
 use serde_json::json;
 
@@ -139,7 +138,7 @@ pub(crate) async fn order(global: Global, command: OrderCommand) -> Result<()> {
             let mut operator = Operator::new(&global, admin).await?;
             let name = user.as_deref().map(str::parse::<UserName>).transpose()?;
             let home = match &name {
-                Some(name) => Some(operator.cluster.home_of(name).await?),
+                Some(name) => Some(operator.cluster.look_up(name).await?.1),
                 None => None,
             };
             operator.order(Decision::Quota { home, bytes: limit }, name.as_ref()).await?;
@@ -183,10 +182,10 @@ pub(crate) async fn order(global: Global, command: OrderCommand) -> Result<()> {
 async fn suspend(global: &Global, user: &str, suspended: bool, admin: AdminArgs) -> Result<()> {
     let name: UserName = user.parse()?;
     let mut operator = Operator::new(global, admin).await?;
-    let principal = operator.cluster.principal_of(&name).await?;
+    let (principal, _) = operator.cluster.look_up(&name).await?;
     operator.order(Decision::Suspend { principal, suspended }, Some(&name)).await?;
     operator.report_status(&if suspended {
-        format!("{name} is suspended: all sessions are revoked and logins are blocked")
+        format!("{name} is suspended: all sessions are revoked, the password is blocked and publications are hidden")
     } else {
         format!("{name} can log in again")
     });
@@ -198,7 +197,7 @@ pub(crate) async fn invite(operator: &mut Operator<'_>, ms: u64) -> Result<(Stri
     let mut secret = [0; 24];
     getrandom::fill(&mut secret).context("cannot get random bytes from the operating system")?;
     let invite: Hash = payload_hash(&secret);
-    let now = LogTime::from_unix_ms(operator.cluster.status().await?.log_time_ms);
+    let now = operator.cluster.refresh().await?.log_time;
     let submitted =
         operator.order(Decision::Invite { invite, expires: now.plus_ms(ms) }, None).await;
     Ok((hex::encode(secret), submitted))

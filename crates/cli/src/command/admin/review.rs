@@ -26,13 +26,13 @@ pub(super) struct CurrentSettings {
 }
 
 impl CurrentSettings {
-    pub(super) async fn ask(cluster: &Administration) -> Result<Self> {
-        let status = cluster.status().await?;
+    pub(super) async fn ask(cluster: &mut Administration) -> Result<Self> {
+        let settings = cluster.refresh_for_recovery().await?;
         Ok(Self {
             cluster: cluster.cluster(),
             descriptor: cluster.descriptor().clone(),
-            retention_ms: status.retention_ms,
-            quota_bytes: status.default_quota_bytes,
+            retention_ms: settings.retention_ms,
+            quota_bytes: settings.default_quota_bytes,
         })
     }
 

@@ -1,9 +1,12 @@
 //! `coffer doctor`: runs diagnostics and suggests fixes. [`gather`] collects the facts; [`checks`] is a pure function
 //! that evaluates them.
 
+use std::path::PathBuf;
+
 use anyhow::Result;
 use coffer_client::{VerificationStatus, tls_advice};
-use coffer_proto::v1::{GetStatusResponse, ProcessStatus};
+use coffer_model::text::one_line;
+use coffer_proto::v1::{self as pb, GetStatusResponse, ProcessStatus};
 use coffer_service::grpc::probe::ProbeError;
 use coffer_service::tls::Validity;
 use serde_json::{Value, json};
@@ -31,6 +34,8 @@ struct Facts {
     session_accepted: Option<Result<(), String>>,
     /// This machine's verification state, if logged in.
     verified: Option<VerificationStatus>,
+    /// The active critical findings that the caller may see; `None` without a session or an administrator key.
+    alerts: Option<Result<Vec<pb::Finding>, String>>,
     /// The session file's path, and whether it is on a memory file system.
     memory: (String, bool),
     /// The state directory's path, and its mode if it exists.
@@ -150,6 +155,9 @@ fn checks(facts: &Facts) -> Vec<Check> {
     if let Some(verified) = &facts.verified {
         check("signed answers", verification(verified));
     }
+    if let Some(found) = &facts.alerts {
+        check("security alerts", alerts(found));
+    }
     all
 }
 
@@ -201,6 +209,17 @@ fn session(facts: &Facts) -> Outcome {
             format!("coffer login {user}"),
         ),
         Login::Refused(why) => problem_outcome(why, "coffer logout, then coffer login NAME"),
+    }
+}
+
+fn alerts(found: &Result<Vec<pb::Finding>, String>) -> Outcome {
+    let problem = |pb::Finding { id, rule, subject, .. }: &pb::Finding| {
+        let what = one_line(&format!("critical finding `{rule}` about {subject}")).into_owned();
+        Finding::problem(what, format!("investigate with `coffer alerts {}`", one_line(id)))
+    };
+    match found {
+        Ok(found) => findings_or(found.iter().map(problem).collect(), "no active critical finding"),
+        Err(why) => problem_outcome(format!("cannot list findings: {why}"), "run `coffer alerts`"),
     }
 }
 
@@ -450,8 +469,8 @@ fn json(checks: &[Check]) -> Value {
 impl Console {
     /// Runs all checks and fails on a problem. With `quiet`, also fails on a warning, and prints nothing if there is
     /// neither.
-    pub(crate) async fn doctor(&self, quiet: bool) -> Result<()> {
-        let checks = checks(&self.gather().await?);
+    pub(crate) async fn doctor(&self, quiet: bool, admin_key: Option<PathBuf>) -> Result<()> {
+        let checks = checks(&self.gather(admin_key).await?);
         let has_warning = count(&checks, Level::Warning) > 0;
         let has_problem = count(&checks, Level::Problem) > 0;
         if !quiet || has_problem || has_warning {

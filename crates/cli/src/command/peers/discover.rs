@@ -67,12 +67,12 @@ fn by_cluster(found: Vec<Found>) -> BTreeMap<ClusterId, Vec<Announcement>> {
     clusters
 }
 
-/// Which cluster a user means who does not name a server.
+/// Which cluster a user means.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ClusterArgs {
-    /// Without --server: use the cluster with this ID on the local network, without prompting
+    /// Accept only the cluster with this ID; without --server, look for it on the local network
     #[arg(long, value_name = "ID")]
-    cluster: Option<ClusterId>,
+    pub(crate) cluster: Option<ClusterId>,
 }
 
 impl ClusterArgs {
@@ -80,7 +80,7 @@ impl ClusterArgs {
     /// announced on the local network.
     pub(crate) async fn engine(&self, console: &Console, name: &UserName) -> Result<Engine> {
         if console.global.server.is_some() {
-            return console.engine().await;
+            return console.engine_of(self.cluster).await;
         }
         let state_dir = StateDir::standard()?;
         let known: Vec<Pinned> = known_clusters(&state_dir)
@@ -150,7 +150,7 @@ async fn try_connect(
     state_dir: &StateDir,
 ) -> Option<Engine> {
     let route = console.global.path.into();
-    let connecting = Engine::connect_with_route(endpoint, state_dir.clone(), route);
+    let connecting = Engine::connect_with_route(endpoint, state_dir.clone(), route, None);
     match timeout(RESPONSE_TIMEOUT, connecting).await {
         Ok(Ok(engine)) => Some(engine),
         Ok(Err(error)) => {

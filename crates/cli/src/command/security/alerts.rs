@@ -137,6 +137,24 @@ impl Alerts {
     }
 }
 
+/// The critical findings that are active and not expected: all of them with an administrator key, otherwise the user's.
+pub(crate) async fn active_critical(
+    console: &Console,
+    admin_key: Option<PathBuf>,
+) -> Result<Vec<pb::Finding>> {
+    let request = pb::ListFindingsRequest::default();
+    let mut all = match admin_key {
+        Some(key) => {
+            let operator =
+                Operator::with_admin(&console.global, key, StateDir::standard()?).await?;
+            Reader::Administrator(&operator).findings(request).await?
+        }
+        None => Reader::User(&console.session()?).findings(request).await?,
+    };
+    all.findings.retain(|it| it.active && !it.expected && it.severity == "critical");
+    Ok(all.findings)
+}
+
 /// After a login, prints the number of findings in the last week. Errors are ignored.
 pub(crate) async fn notify_at_login(session: &Session) {
     let Ok(since_ms) = since("7d", &Zoned::now()) else { return };

@@ -21,6 +21,7 @@ use serde_json::json;
 use self::row::{Row, is_administrator};
 use crate::command::admin::Operator;
 use crate::context::Console;
+use crate::ui::exit::Incomplete;
 use crate::ui::moment::since;
 use crate::ui::output::{self, departure_name};
 use crate::ui::path::{path, user};
@@ -137,7 +138,10 @@ impl Log {
         };
         let Some(target) = &self.path else {
             return match operator {
-                Some(operator) if self.verify => verify(console, &operator, query).await,
+                Some(mut operator) if self.verify => {
+                    operator.cluster.refresh().await?;
+                    verify(console, &operator, query).await
+                }
                 Some(operator) => {
                     let events = operator.audit_events(query).await?;
                     self.show(console, events, None).await
@@ -465,6 +469,9 @@ async fn verify(console: &Console, operator: &Operator<'_>, query: EventQuery) -
         let detail = "some metadata members did not return their audit events".to_owned();
         return Err(ClientError::Unavailable { detail }.into());
     }
+    if report.lines == 0 {
+        return Err(Incomplete("the members returned no events".to_owned()).into());
+    }
     output::remark("no events were modified or removed");
     Ok(())
 }
@@ -475,6 +482,7 @@ async fn check(
     query: &EventQuery,
 ) -> Result<(LogReport, BTreeMap<String, String>)> {
     let (mut check, mut missing) = (LogCheck::default(), BTreeMap::new());
+    let since_ms = query.since_ms;
     let members = operator.audit_events(query.clone()).await?.members();
     for member in &members {
         for series in LogCheck::series() {
@@ -483,6 +491,9 @@ async fn check(
             check.begin();
             while let Some(event) = events.next().await? {
                 check.add(member, series, &event.line, &event.fields);
+            }
+            if events.silent().is_empty() {
+                check.end(member, series, events.expired_before_ms().max(since_ms));
             }
             missing.extend(events.silent().clone());
         }

@@ -12,6 +12,7 @@ use coffer_model::id::MemberId;
 use coffer_model::text::one_line;
 use serde_json::{Value, json};
 
+use crate::command::admin;
 use crate::context::Console;
 
 /// Size limit of an evidence file, which holds one cross-check and the descriptors.
@@ -50,6 +51,9 @@ pub(crate) enum ProofCommand {
         /// Keep the inventory, so that `coffer verify` can list what was lost
         #[arg(long)]
         keep_inventory: bool,
+        /// Forget the log that the administration commands have verified instead; needs --server and no login
+        #[arg(long, conflicts_with = "keep_inventory")]
+        administration: bool,
     },
 }
 
@@ -59,7 +63,14 @@ impl ProofCommand {
             Self::Checkpoint { since, keys } => checkpoint(console, since, keys).await,
             Self::Show { file } => show(console, &file),
             Self::Lost => super::lost::run(console).await,
-            Self::Dismiss { keep_inventory } => {
+            Self::Dismiss { administration: true, .. } => {
+                admin::connect(&console.global, None).await?.forget_verified_state()?;
+                let text =
+                    "this machine now accepts the cluster's current state for administration";
+                console.report_status(&json!({ "user": null }), text);
+                Ok(())
+            }
+            Self::Dismiss { keep_inventory, .. } => {
                 let state = console.session_state()?;
                 forget_verified_state(&StateDir::standard()?, &state, keep_inventory)?;
                 let text = format!(

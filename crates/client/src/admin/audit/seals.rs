@@ -34,9 +34,18 @@ pub struct LogCheck {
     /// Hash chain checkpoints (seals) by member and series: from the member's own log, and (`held`) the copies in other
     /// members' logs.
     own: BTreeMap<(String, String), BTreeSet<String>>,
-    held: BTreeMap<(String, String), BTreeMap<String, String>>,
+    held: BTreeMap<(String, String), Vec<HeldSeal>>,
+    /// For each series that was read to its end, the time from which it must have every seal.
+    complete_since_ms: BTreeMap<(String, String), u64>,
     /// Event numbers seen per process and run, as contiguous ranges (first to last).
     numbers: BTreeMap<(String, String), BTreeMap<u64, u64>>,
+}
+
+/// A copy of a seal in another member's log.
+struct HeldSeal {
+    time_ms: u64,
+    hash: String,
+    holder: String,
 }
 
 impl LogCheck {
@@ -51,23 +60,28 @@ impl LogCheck {
         self.chain = None;
     }
 
+    /// Records that all of a member's series was added, except lines before `since_ms`, which may have expired or were
+    /// not requested.
+    pub fn end(&mut self, member: &str, series: u32, since_ms: u64) {
+        self.complete_since_ms.insert((member.to_owned(), name_of(series).to_owned()), since_ms);
+    }
+
     /// Adds the next line of a member's series.
     pub fn add(&mut self, member: &str, series: u32, line: &str, fields: &Value) {
         self.report.lines += 1;
         let text = |field: &str| fields[field].as_str().unwrap_or_default();
-        let series_name =
-            SERIES.iter().find(|(number, _)| *number == series).map_or("", |(_, name)| name);
+        let series_name = name_of(series);
         match text("action") {
             "seal" => {
                 let (sealed_series, sealing_member) =
                     (text("series").to_owned(), member_of(text("instance")));
                 let hash = text("hash");
                 if sealing_member != member {
-                    let holder = format!("member {member}");
-                    self.held
-                        .entry((sealing_member, sealed_series))
-                        .or_default()
-                        .insert(hash.to_owned(), holder);
+                    self.held.entry((sealing_member, sealed_series)).or_default().push(HeldSeal {
+                        time_ms: fields["time_ms"].as_u64().unwrap_or(0),
+                        hash: hash.to_owned(),
+                        holder: member.to_owned(),
+                    });
                 } else if sealed_series == series_name {
                     self.seal(member, series_name, hash, fields);
                     return;
@@ -107,13 +121,18 @@ impl LogCheck {
 
     /// Returns the report. Call this after adding the lines of all members.
     pub fn finish(mut self) -> LogReport {
-        for ((member, series), seals) in &self.held {
-            let Some(own_seals) = self.own.get(&(member.clone(), series.clone())) else { continue };
-            for (seal, holder) in seals.iter().filter(|(seal, _)| !own_seals.contains(*seal)) {
+        for (key @ (member, series), seals) in &self.held {
+            // An unreachable or removed member's series was not read.
+            let Some(since_ms) = self.complete_since_ms.get(key) else { continue };
+            let is_missing = |seal: &&HeldSeal| {
+                seal.time_ms >= *since_ms
+                    && self.own.get(key).is_none_or(|own| !own.contains(&seal.hash))
+            };
+            if let Some(seal) = seals.iter().filter(is_missing).min_by_key(|seal| seal.time_ms) {
+                let HeldSeal { hash, holder, .. } = seal;
                 self.report.faults.push(format!(
-                    "series {series} on member {member} was rewritten: {holder} holds a seal, {}…, that the \
-                     series no longer contains",
-                    &seal[..seal.len().min(12)]
+                    "series {series} on member {member} was rewritten or deleted: member {holder} holds a seal, \
+                     {hash:.12}…, that the series does not contain"
                 ));
             }
         }
@@ -127,6 +146,10 @@ impl LogCheck {
         }
         self.report
     }
+}
+
+fn name_of(series: u32) -> &'static str {
+    SERIES.iter().find(|(number, _)| *number == series).map_or("", |(_, name)| name)
 }
 
 /// Derives a member's ID from the name in its certificate.
@@ -195,6 +218,10 @@ mod tests {
 
     /// Checks the logs of two members. The second holds `held`, its copies of the first member's seals.
     fn check(first: &[String], held: &[String]) -> LogReport {
+        check_since(first, held, 0)
+    }
+
+    fn check_since(first: &[String], held: &[String], since_ms: u64) -> LogReport {
         let mut check = LogCheck::default();
         for (instance, lines) in MEMBERS.into_iter().zip([first, held]) {
             check.begin();
@@ -202,8 +229,18 @@ mod tests {
                 let fields = serde_json::from_str(line).unwrap_or_default();
                 check.add(&member_of(instance), 2, line, &fields);
             }
+            check.end(&member_of(instance), 2, since_ms);
         }
         check.finish()
+    }
+
+    #[test]
+    fn deleted_series_is_detected_unless_it_has_expired() {
+        let mut seal_copies = log(MEMBERS[0], 1..=9);
+        seal_copies.retain(|line| line.contains("\"seal\""));
+        let faults = check_since(&[], &seal_copies, 9).faults;
+        assert!(faults.len() == 1 && faults[0].contains("or deleted"), "{faults:?}");
+        assert_eq!(check_since(&[], &seal_copies, 10).faults, [""; 0]);
     }
 
     /// Covers a modified line, a removed line, and a log rewritten with consistent seals.

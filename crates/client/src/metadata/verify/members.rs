@@ -3,6 +3,7 @@
 //! members.
 
 mod descriptors;
+mod inquiry;
 mod ledger;
 mod rounds;
 
@@ -42,6 +43,9 @@ use crate::types::warning::Warning;
 const GATEWAYS_TRIED: usize = 8;
 const NEXT_GATEWAY_AFTER: Duration = Duration::from_millis(100);
 
+pub(crate) const SIGNATURES_REQUIRED: &str = "signed answers are required for this cluster, but the gateway does not \
+    provide them (is it of an earlier release?)";
+
 /// The outer error is a verification failure. The inner one is a verified rejection or an outage.
 pub(crate) type CallResult<T> = Result<Result<T, Status>, ClientError>;
 
@@ -64,6 +68,15 @@ pub(crate) struct Members {
     wake: Arc<rounds::Wake>,
 }
 
+/// Which verified state is loaded from the user's directory and saved there.
+pub(crate) enum Persistence {
+    None,
+    /// The known log, for commands that run without a session.
+    Log,
+    /// The known log, the versions seen, and the record of changes, which this key encrypts.
+    Session(LocalKey),
+}
+
 /// A signed reply that was verified to match its request.
 struct Reply {
     request: Request,
@@ -79,34 +92,40 @@ struct Call<'a> {
     message: Bytes,
     /// Whether this requests a page after the first, which members serve from the first page's snapshot.
     is_later_page: bool,
+    /// The member to ask first.
+    member: Option<MemberId>,
 }
 
 impl<'a> Call<'a> {
     const fn new(session: Option<&'a Credentials>, method: Method, message: Bytes) -> Self {
-        Self { session, method, message, is_later_page: false }
+        Self { session, method, message, is_later_page: false, member: None }
     }
 }
 
 impl Members {
-    /// With a `session` key, loads previously verified state from disk. Otherwise state is kept in memory only.
     pub(crate) fn new(
         transport: Arc<dyn Transport>,
         pinned: &Pinned,
         pin: Arc<SigningPin>,
         user_dir: Option<PathBuf>,
-        session: Option<LocalKey>,
+        persistence: Persistence,
     ) -> Result<Self, ClientError> {
+        let (is_persistent, session) = match persistence {
+            Persistence::None => (false, None),
+            Persistence::Log => (true, None),
+            Persistence::Session(key) => (true, Some(key)),
+        };
         let descriptors = Descriptors::new(Arc::clone(&transport), pinned)?;
         let timeline_dir = user_dir
             .as_deref()
-            .filter(|_| session.is_some())
+            .filter(|_| is_persistent)
             .map(|dir| timeline::open(dir, &descriptors.recoveries()))
             .transpose()?;
         let file = |name| timeline_dir.as_ref().map(|dir| dir.join(name));
         Ok(Self {
             ledger: Mutex::new(Ledger::load(file(known_log::FILE))?),
-            seen: Arc::new(Watermarks::load(file(watermarks::FILE))?),
-            timeline: session.is_some().then(|| descriptors.timeline()),
+            seen: Arc::new(Watermarks::load(file(watermarks::FILE).filter(|_| session.is_some()))?),
+            timeline: is_persistent.then(|| descriptors.timeline()),
             changes: session.map(|key| ChangeLog::new(timeline_dir.as_deref(), key)),
             descriptors,
             timeline_dir,
@@ -219,8 +238,8 @@ impl Members {
                 (ledger.latest().filter(|_| !call.is_later_page), ledger.avoided)
             };
             let since = known.as_ref().map_or(0, |known| known.head.size);
-            let member =
-                avoided.filter(|_| call.method != Method::Check).and_then(|it| self.other_than(it));
+            let avoided = avoided.filter(|_| call.method != Method::Check);
+            let member = call.member.or_else(|| self.other_than(avoided?));
             let sent = Sent::now();
             match self.exchange(&call, since, member).await? {
                 Ok(reply) => {
@@ -244,10 +263,7 @@ impl Members {
             }
             tokio::time::sleep(NEXT_GATEWAY_AFTER).await;
         }
-        Err(ClientError::tampered(
-            "signed answers are required for this cluster, but the gateway does not provide them (is it of an earlier \
-             release?)",
-        ))
+        Err(ClientError::tampered(SIGNATURES_REQUIRED))
     }
 
     /// Sends one request, and checks that the reply belongs to it.

@@ -48,6 +48,7 @@ impl RestoreArgs {
             progress.advance(dir, Step::Accepted)?;
         }
         operator.wait_until_serving(progress.step < Step::ChunksRestored).await?;
+        operator.cluster.refresh().await?;
         let mut lost_chunks = 0;
         if progress.step < Step::ChunksRestored {
             if progress.state.needed_chunks > 0 {

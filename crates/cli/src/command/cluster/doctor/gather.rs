@@ -1,7 +1,7 @@
 //! Collects the facts for `coffer doctor` from this machine, each specified gateway and the cluster.
 
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -20,7 +20,9 @@ use coffer_service::tls::read_certificates;
 use tokio::net::{TcpStream, lookup_host};
 
 use super::{Facts, Login, Server};
+use crate::command::security::alerts::active_critical;
 use crate::context::Console;
+use crate::ui::output;
 use coffer_health as health;
 
 /// Timeout for each of name resolution, the TCP connection and the TLS handshake.
@@ -46,7 +48,7 @@ struct Trust {
 type TimedStatus = (GetStatusResponse, u64);
 
 impl Console {
-    pub(super) async fn gather(&self) -> Result<Facts> {
+    pub(super) async fn gather(&self, admin_key: Option<PathBuf>) -> Result<Facts> {
         let file = SessionFile::standard(&self.global.session)?;
         let state_dir = StateDir::standard()?;
         let (session, session_state) = match file.load() {
@@ -78,7 +80,13 @@ impl Console {
             (Some(Ok(())), Ok(session)) => session.verification().await.ok(),
             _ => None,
         };
+        let may_ask = match &admin_key {
+            Some(_) => matches!(status, Some(Ok(_))),
+            None => matches!(session_accepted, Some(Ok(()))),
+        };
+        let alerts = if may_ask { Some(active_critical(self, admin_key).await) } else { None };
         Ok(Facts {
+            alerts: alerts.map(|found| found.map_err(|error| output::chain(&error))),
             verified,
             session_accepted,
             unreadable: unreadable(state_path),

@@ -32,7 +32,7 @@ use crate::types::warning::Warning;
 
 const ROUND_EVERY: Duration = Duration::from_secs(5);
 /// How long a check waits for the first confirmation. Allows for slow links.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// After the first confirmation, how long to wait for the remaining members. `GRACE_GUARDED` applies to
 /// security-sensitive operations.
 const GRACE: Duration = Duration::from_millis(250);
@@ -301,7 +301,7 @@ impl Members {
 
     /// Sends one check to all members except the signer of its claims, or to all if `everybody` is set. Once every
     /// claim is confirmed, the remaining members get `grace` to reply.
-    async fn ask_members(
+    pub(super) async fn ask_members(
         &self,
         session: Option<&Credentials>,
         items: &[Item],
