@@ -28,10 +28,12 @@ mod cli {
     mod effects;
     mod everyday;
     mod false_answers;
+    mod incidents;
     mod mount;
     mod one_process;
     mod orders;
     mod sync;
+    mod truthful;
 }
 
 /// Installation, certificates and upgrades.
