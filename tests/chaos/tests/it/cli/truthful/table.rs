@@ -25,7 +25,7 @@ pub(super) const OTHER_COMMANDS: &[&str] = &[
     "console cp group-add group-create group-leave group-remove inbox mkdir mount mv peer publish purge put receive \
      restore retention-set retention-unset rm rotate-keys send share smoke-test sync unpublish unshare",
     // These need a restored member, and submit their descriptors like `member add` does.
-    "member-accept backup-restore-chunks",
+    "member-accept backup-restore-chunks cluster-restore",
     // Servers and benchmarks.
     "authority dev gateway metadata storage bench bench-backup bench-failover bench-groups bench-history \
      bench-listing bench-many bench-repair bench-sharing bench-signing",
