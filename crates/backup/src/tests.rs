@@ -139,10 +139,15 @@ async fn wrong_key_forgery_and_rename_are_rejected() {
     // The forger knows the public key and the cluster's ID.
     let forger = WriteContext { secret: secret(&fixture.dir), ..fixture.author.clone() };
     forger.write(&state_name(2, 9), (Content::State, point(9)), async |_| Ok(())).await.unwrap();
-    assert!(matches!(fixture.restore(Until::End).await, Err(BackupError::Foreign(_))));
+    // The error also names the earlier set, which is usable.
+    let cause = async || match fixture.restore(Until::End).await {
+        Err(BackupError::Incomplete { set: 1, why, .. }) => *why,
+        other => panic!("{other:?}"),
+    };
+    assert!(matches!(cause().await, BackupError::Foreign(_)));
 
     fs::copy(file, fixture.dir.path().join(state_name(2, 9).as_ref())).unwrap();
-    assert!(matches!(fixture.restore(Until::End).await, Err(BackupError::Damaged { .. })));
+    assert!(matches!(cause().await, BackupError::Damaged { .. }));
 }
 
 #[tokio::test]
