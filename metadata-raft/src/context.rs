@@ -10,8 +10,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coffer_metadata_core::Tables;
 use coffer_metadata_core::query;
-use coffer_metadata_core::state::{CORE_VERSION_MAX, CORE_VERSION_SIGNED};
+use coffer_metadata_core::state::{CORE_VERSION_MAX, CORE_VERSION_SESSIONS, CORE_VERSION_SIGNED};
+use coffer_model::acknowledgement::{Acknowledged, Acknowledgement, Nonce};
 use coffer_model::descriptor::Descriptor;
+use coffer_model::encoding::encode;
 use coffer_model::id::{ClusterId, MemberId, PrincipalId};
 use coffer_model::session::{CLOCK_SKEW_MS_MAX, PROOF_HEADER, SessionProof};
 use coffer_service::cache::BoundedCache;
@@ -102,11 +104,22 @@ impl MemberContext {
     pub(crate) async fn core_version_max(&self, view: View) -> Result<u32, Status> {
         let are_gone = self.old_gateways.are_gone();
         reading(move || {
-            let may_sign = query::core_version(&view).map_err(store_failed)? >= CORE_VERSION_SIGNED
+            let current = query::core_version(&view).map_err(store_failed)?;
+            let may_sign = current >= CORE_VERSION_SIGNED
                 || are_gone && view.is_indexed().map_err(store_failed)?;
-            Ok(if may_sign { CORE_VERSION_MAX } else { CORE_VERSION_SIGNED - 1 })
+            Ok(match (may_sign, are_gone || current >= CORE_VERSION_SESSIONS) {
+                (false, _) => CORE_VERSION_SIGNED - 1,
+                (true, false) => CORE_VERSION_SESSIONS - 1,
+                (true, true) => CORE_VERSION_MAX,
+            })
         })
         .await
+    }
+
+    /// This member's encoded signature on `subject`.
+    pub(crate) fn acknowledge(&self, nonce: &Nonce, subject: &Acknowledged<'_>) -> Bytes {
+        let member = (self.group.me, self.group.identity.as_ref() as _);
+        encode(&Acknowledgement::sign(&self.cluster(), member, nonce, subject)).into()
     }
 
     /// Rejects all further calls.

@@ -10,9 +10,11 @@ use prost::Message;
 
 use crate::v1 as pb;
 
-/// Gateways that support relaying `Ask` set this header when they poll for the descriptor. Members sign no responses
-/// while a gateway without that support is running.
+/// Gateways set this header to [`RELAYS_ALL`] when they poll for the descriptor. Members activate no core version that
+/// promises signed responses while a gateway that cannot relay them is running.
 pub const RELAYS_HEADER: &str = "coffer-relays-ask";
+/// Gateways that send `1` relay `Ask`, but neither inquiries nor acknowledgements.
+pub const RELAYS_ALL: &str = "2";
 
 /// A response that a member can sign. Tickets and the page token's prefix differ between members, so they are sent
 /// separately, unsigned.

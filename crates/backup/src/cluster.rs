@@ -12,7 +12,7 @@ use coffer_model::backup::BackupPoint;
 use coffer_model::descriptor::Descriptor;
 use coffer_model::encoding::{decode, encode};
 use coffer_model::id::ClusterId;
-use coffer_proto::ask::RELAYS_HEADER;
+use coffer_proto::ask::{RELAYS_ALL, RELAYS_HEADER};
 use coffer_proto::internal::backup_service_client::BackupServiceClient;
 use coffer_proto::v1::GetDescriptorRequest;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -226,7 +226,9 @@ impl Source for Cluster {
                     let mut request = Request::new(GetDescriptorRequest { known_number });
                     // This process may use a gateway's certificate, and must not be mistaken for a gateway of an earlier
                     // release.
-                    request.metadata_mut().insert(RELAYS_HEADER, MetadataValue::from_static("1"));
+                    request
+                        .metadata_mut()
+                        .insert(RELAYS_HEADER, MetadataValue::from_static(RELAYS_ALL));
                     ClusterServiceClient::new(channel).get_descriptor(request).await
                 });
             let successors = response.await?.1.into_inner().successors;

@@ -19,6 +19,7 @@ use coffer_crypto::random::{inode_id, principal_id};
 use coffer_crypto::session::{BearerToken, GatewaySession, SessionSecrets};
 use coffer_crypto::sign::SessionKey;
 use coffer_model::SUITE;
+use coffer_model::acknowledgement::{Acknowledged, REGISTRATION_NONCE};
 use coffer_model::bundle::OpProof;
 use coffer_model::encoding::decode;
 use coffer_model::hash::payload_hash;
@@ -503,8 +504,18 @@ impl Engine {
             message: message.into(),
             own_credential: true,
         };
-        let answer = self.transport.start_registration(None, request).await;
+        let answer = self.transport.start_registration(None, request.clone()).await;
         let answer = answer.map_err(|status| ClientError::of_status(&status))?;
+        // With its own response, a gateway could make the password useless, or guess it offline.
+        let subject = Acknowledged::Registration {
+            name: &request.name,
+            request: &request.message,
+            own_credential: request.own_credential,
+            response: &answer.message,
+            credential: &answer.credential,
+        };
+        let (members, expected) = (self.members(Some(name))?, (&REGISTRATION_NONCE, &subject));
+        members.check_acknowledgement(&answer.acknowledgement, expected, None).await?;
         let identity = LoginIdentity { cluster: self.pinned.cluster, name: name.clone() };
         let response = answer.message.clone();
         let finished = tokio::task::spawn_blocking(move || {

@@ -42,7 +42,8 @@ pub const CORE_VERSION_RETENTION: u32 = 9;
 pub const CORE_VERSION_SIGNED: u32 = 10;
 /// From this version, a file's history survives saving by rename, and stays visible to users who keep access.
 pub const CORE_VERSION_CONTINUITY: u32 = 11;
-/// The core version that indexes sessions by user, and withdraws the public grants of suspended users.
+/// The core version that indexes sessions by user, withdraws the public grants of suspended users, and promises signed
+/// inquiries.
 pub const CORE_VERSION_SESSIONS: u32 = 12;
 
 /// The position of an op in the log.

@@ -1,5 +1,5 @@
-//! A member's signature on what it did or returned outside the replicated state: alert settings and audit events. It
-//! stops a gateway from inventing, altering or replaying the response. See `docs/formats/answers.md`.
+//! A member's signature on what it did or returned outside the replicated state: alert settings, audit events and
+//! OPAQUE registrations. It stops a gateway from inventing, altering or replaying the response. See `docs/formats/answers.md`.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
@@ -10,6 +10,8 @@ use crate::signing::{Domain, PublicKey, Signature, Signer};
 
 /// Chosen at random by the caller, for each request.
 pub type Nonce = [u8; 16];
+/// The nonce of a registration, whose blinded request is random itself.
+pub const REGISTRATION_NONCE: Nonce = [0; 16];
 
 /// What a member acknowledges.
 #[derive(BorshSerialize)]
@@ -24,6 +26,14 @@ pub enum Acknowledged<'a> {
         events: &'a [String],
         next_page_token: &'a str,
         expired_before_ms: u64,
+    },
+    /// The cluster's OPAQUE response for a new password.
+    Registration {
+        name: &'a str,
+        request: &'a [u8],
+        own_credential: bool,
+        response: &'a [u8],
+        credential: &'a [u8],
     },
 }
 

@@ -14,7 +14,7 @@ use crate::signing::{BadSignature, Domain, PublicKey, Signature, Signer};
 /// Members with the same answer format return identical bytes for the same request and state. Raise it whenever those
 /// bytes change.
 pub const ANSWER_FORMAT: u32 = 2;
-/// From this answer format, a member answers inquiries and signs acknowledgements.
+/// A member uses this answer format only once all members and gateways support inquiries and acknowledgements.
 pub const ANSWER_FORMAT_INQUIRIES: u32 = 2;
 
 /// Identifies a state of the operation log.

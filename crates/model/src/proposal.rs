@@ -147,6 +147,10 @@ pub enum ProposalError {
 }
 
 impl Proposal {
+    pub const fn is_order(&self) -> bool {
+        matches!(self.record, Record::Order(_))
+    }
+
     pub fn of_descriptor(cluster: ClusterId, next: &Descriptor) -> Self {
         let record = Record::Descriptor(encode(next));
         Self { cluster, record, user: None, signatures: Vec::new() }

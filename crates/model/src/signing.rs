@@ -58,7 +58,7 @@ pub enum Domain {
     Checkpoint,
     /// A member's permission for a backup process to read and restore chunks.
     BackupGrant,
-    /// A member's acknowledgement of an alert setting or a page of audit events.
+    /// A member's acknowledgement of a response that is not in the replicated state.
     Acknowledgement,
 }
 

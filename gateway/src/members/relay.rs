@@ -1,6 +1,6 @@
 //! Relays the RPCs of [`unary_rpcs`] to a metadata member, and adds their objects to the audit log.
 
-use coffer_proto::ask::RELAYS_HEADER;
+use coffer_proto::ask::{RELAYS_ALL, RELAYS_HEADER};
 use coffer_proto::rpcs::Auth;
 use coffer_proto::v1::admin_service_client::AdminServiceClient;
 use coffer_proto::v1::admin_service_server::AdminService;
@@ -54,7 +54,7 @@ pub(crate) async fn descriptor_from(
     message: pb::GetDescriptorRequest,
 ) -> Result<Response<pb::GetDescriptorResponse>, Status> {
     let mut request = Request::new(message);
-    request.metadata_mut().insert(RELAYS_HEADER, MetadataValue::from_static("1"));
+    request.metadata_mut().insert(RELAYS_HEADER, MetadataValue::from_static(RELAYS_ALL));
     cluster(channel).get_descriptor(request).await
 }
 

@@ -1,4 +1,4 @@
-//! Tracks gateways that are too old to relay signed answers. A client that has seen a signed answer rejects unsigned
+//! Tracks gateways that are too old to relay every signed response. A client that has seen a signed answer rejects unsigned
 //! ones, so members must not start signing while such gateways run.
 
 use std::time::Duration;

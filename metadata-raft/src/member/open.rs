@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use coffer_login::Opaque;
-use coffer_metadata_core::state::CORE_VERSION_SIGNED;
+use coffer_metadata_core::state::CORE_VERSION_SESSIONS;
 use coffer_metadata_core::{TableError, query};
 use coffer_service::tls::identity::ProcessIdentity;
 use coffer_service::tls::process_id::process_of_certificate;
@@ -68,7 +68,7 @@ impl Opened {
         };
         let latest = latest_descriptor(&*store).map_err(read_error)?;
         let version = query::core_version(&*store).map_err(read_error)?;
-        let is_upgraded = (1..CORE_VERSION_SIGNED).contains(&version);
+        let is_upgraded = (1..CORE_VERSION_SESSIONS).contains(&version);
         let integrity = Arc::new(Integrity::open(&config.data_dir, records.was_alone()));
         let group = Group::new(records, latest, identity)?;
         let log = LogStore::new(Arc::clone(&store))?;

@@ -10,9 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coffer_metadata_core::query;
-use coffer_model::acknowledgement::{Acknowledged, Acknowledgement};
+use coffer_model::acknowledgement::Acknowledged;
 use coffer_model::audit::{AlertAction, AlertRequest};
-use coffer_model::encoding::encode;
 use coffer_model::id::{ClusterId, InodeId, PrincipalId};
 use coffer_model::name::UserName;
 use coffer_model::signing::{PublicKey, Signature};
@@ -117,11 +116,8 @@ impl Audit {
 
     /// This member's signature on `subject`; empty if the caller sent no nonce.
     fn acknowledge(&self, nonce: &[u8], subject: &Acknowledged<'_>) -> Bytes {
-        let (Ok(nonce), group) = (nonce.try_into(), &self.context.group) else {
-            return Bytes::new();
-        };
-        let member = (group.me, group.identity.as_ref() as _);
-        encode(&Acknowledgement::sign(&group.cluster(), member, nonce, subject)).into()
+        let signed = nonce.try_into().map(|nonce| self.context.acknowledge(nonce, subject));
+        signed.unwrap_or_default()
     }
 
     /// Checks that an administrator signed the request, and records the key in the audit log.

@@ -9,7 +9,7 @@ use coffer_metadata_core::{TableError, query, recovery};
 use coffer_model::descriptor::Descriptor;
 use coffer_model::id::MemberId;
 use coffer_model::log::NodeReport;
-use coffer_proto::ask::RELAYS_HEADER;
+use coffer_proto::ask::{RELAYS_ALL, RELAYS_HEADER};
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
 use coffer_proto::v1::cluster_service_server::ClusterService;
@@ -57,7 +57,7 @@ impl ClusterService for Cluster {
         request: Request<pb::GetDescriptorRequest>,
     ) -> Result<Response<pb::GetDescriptorResponse>, Status> {
         let is_gateway = calling_process(&request).is_some_and(|it| it.role() == GATEWAY_ROLE);
-        if is_gateway && !request.metadata().contains_key(RELAYS_HEADER) {
+        if is_gateway && request.metadata().get(RELAYS_HEADER).is_none_or(|it| it != RELAYS_ALL) {
             self.context.old_gateways.note();
         }
         // Prefer a linearisable view, and fall back to the local state.

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use coffer_login::{Attempt, CredentialId, Opaque, has_credential};
 use coffer_metadata_core::query::{self, LoginUser};
 use coffer_metadata_core::state::{CORE_VERSION_CREDENTIALS, OpRef};
+use coffer_model::acknowledgement::{Acknowledged, REGISTRATION_NONCE};
 use coffer_model::encoding::encode;
 use coffer_model::hash::Hash;
 use coffer_model::id::{MemberId, PrincipalId};
@@ -122,11 +123,21 @@ impl LoginService for Login {
             false => None,
         };
         let message = self.opaque.registration(&name, credential, &request.message);
+        let message = message.map_err(|_| malformed())?;
+        let credential = credential.map(CredentialId::to_bytes).unwrap_or_default();
+        let subject = Acknowledged::Registration {
+            name: &request.name,
+            request: &request.message,
+            own_credential: request.own_credential,
+            response: &message,
+            credential: &credential,
+        };
         Ok(Response::new(pb::StartRegistrationResponse {
-            message: message.map_err(|_| malformed())?.into(),
+            acknowledgement: self.context.acknowledge(&REGISTRATION_NONCE, &subject),
+            message: message.into(),
             open_registration,
             log_time_ms,
-            credential: credential.map(CredentialId::to_bytes).unwrap_or_default().into(),
+            credential: credential.into(),
         }))
     }
 

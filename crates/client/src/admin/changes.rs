@@ -56,7 +56,7 @@ impl Administration {
     /// Submits a proposal that has a quorum of signatures. If it suspends a user, returns who is affected.
     #[boxed]
     pub async fn submit(&mut self, proposal: &Proposal) -> Result<Affected, ClientError> {
-        self.refresh_for_recovery().await?;
+        self.refresh_for(proposal).await?;
         match proposal.finalise(self.state())? {
             Signed::Descriptor(signed) => {
                 self.submit_descriptor(&signed).await.map(|()| Affected::default())

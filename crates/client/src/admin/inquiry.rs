@@ -6,6 +6,7 @@ use coffer_model::encoding::decode;
 use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::layout::Layout;
 use coffer_model::name::UserName;
+use coffer_model::proposal::Proposal;
 use coffer_model::time::LogTime;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::inquiry_request::Subject;
@@ -22,6 +23,9 @@ use crate::util::boxed;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
     pub log_time: LogTime,
+    pub core_version: u32,
+    /// False if they come from a restored member, which signs nothing.
+    pub is_verified: bool,
     pub retention_ms: u64,
     pub default_quota_bytes: Option<u64>,
 }
@@ -85,10 +89,18 @@ impl Administration {
         Ok(self.adopt(&response_of(status)))
     }
 
+    /// Refreshes the state with which `proposal` is compared. A restored member takes only descriptors.
+    #[boxed]
+    pub async fn refresh_for(&mut self, proposal: &Proposal) -> Result<Settings, ClientError> {
+        if proposal.is_order() { self.refresh().await } else { self.refresh_for_recovery().await }
+    }
+
     fn adopt(&mut self, response: &pb::InquiryResponse) -> Settings {
         self.order_number = response.order_number;
         Settings {
             log_time: LogTime::from_unix_ms(response.log_time_ms),
+            core_version: response.core_version,
+            is_verified: !self.awaits_recovery,
             retention_ms: response.retention_ms,
             default_quota_bytes: response.default_quota_bytes,
         }
@@ -176,6 +188,7 @@ fn number_of(signed: &[u8]) -> Option<u64> {
 fn response_of(status: pb::GetStatusResponse) -> pb::InquiryResponse {
     pb::InquiryResponse {
         revision: status.revision,
+        core_version: status.core_version,
         log_time_ms: status.log_time_ms,
         descriptor_number: status.descriptor_number,
         order_number: status.order_number,

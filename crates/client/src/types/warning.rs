@@ -16,7 +16,7 @@ const REPEAT_AFTER: Duration = Duration::from_secs(600);
 pub enum Warning {
     /// The cluster does not sign its answers, or a gateway hides that it does.
     Unsigned,
-    /// The members sign answers about files, but are too old to sign those about accounts and administration.
+    /// The members sign answers about files, but not yet those about accounts and administration.
     EarlierRelease,
     /// No second member confirmed an answer.
     Unconfirmed,
@@ -62,8 +62,8 @@ impl fmt::Display for Warning {
                  the administrator to upgrade it",
             ),
             Self::EarlierRelease => f.write_str(
-                "the metadata members are of an earlier release, so this result is not signed and may be incomplete; \
-                 upgrade the cluster",
+                "not all servers of this cluster are upgraded, so a gateway could falsify this result unnoticed; ask the \
+                 administrator to finish the upgrade",
             ),
             Self::Unconfirmed => f.write_str(
                 "no second metadata member confirmed the answers; changes will be checked again later (see `coffer \

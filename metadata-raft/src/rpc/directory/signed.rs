@@ -4,8 +4,10 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use coffer_metadata_core::query;
-use coffer_metadata_core::state::CORE_VERSION_SIGNED;
-use coffer_model::answer::{self, ANSWER_FORMAT, Logged, Method, Statement};
+use coffer_metadata_core::state::{CORE_VERSION_SESSIONS, CORE_VERSION_SIGNED};
+use coffer_model::answer::{
+    self, ANSWER_FORMAT, ANSWER_FORMAT_INQUIRIES, Logged, Method, Statement,
+};
 use coffer_model::encoding::{Malformed, decode, encode};
 use coffer_model::id::MemberId;
 use coffer_model::session::SessionProof;
@@ -69,11 +71,14 @@ impl Draft {
             None => current,
         };
         let proof = view.consistency(request.since, head.size).map_err(tree_failed)?;
+        // Clients take this format as a promise that every member and gateway supports inquiries.
+        let is_upgraded = query::core_version(view).map_err(store_failed)? >= CORE_VERSION_SESSIONS;
+        let format = if is_upgraded { ANSWER_FORMAT } else { ANSWER_FORMAT_INQUIRIES - 1 };
         let group = &context.group;
         let statement = Statement {
             member: group.me,
             descriptor: group.descriptor().number,
-            format: if is_repeatable { ANSWER_FORMAT } else { 0 },
+            format: if is_repeatable { format } else { 0 },
             unchecked_from: context.integrity.unchecked_from(),
             head,
             request: request.hash(),

@@ -11,8 +11,8 @@ pub(crate) async fn run(console: &Console) -> Result<()> {
     let replaced = file.replaced(&file.load()?);
     let session = Session::resume(file.load()?, &StateDir::standard()?)?;
     let closed = async {
-        session.close_replaced(replaced).await?;
-        session.close().await?;
+        let closed_replaced = session.close_replaced(replaced).await;
+        session.close().await.and(closed_replaced)?;
         session.cross_check().await
     };
     let closed = closed.await;

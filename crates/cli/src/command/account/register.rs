@@ -20,6 +20,9 @@ pub(crate) struct Register {
     /// An invite from `coffer user invite`, if the cluster requires one
     #[arg(long, value_name = "INVITE", env = "COFFER_INVITE", hide_env_values = true)]
     invite: Option<String>,
+    /// Fail unless the cluster signs its answers
+    #[arg(long)]
+    require_signed: bool,
 }
 
 impl Register {
@@ -29,6 +32,9 @@ impl Register {
         let invite = self.invite.as_deref().map(invite_of).transpose()?;
         let options = AccountOptions { invite, ..AccountOptions::standard() };
         let engine = self.cluster.engine(console, &name).await?;
+        if self.require_signed {
+            engine.require_signed_answers();
+        }
         let password = password::read(&self.password, true)?;
         let register = async || {
             let registered = engine.register(&name, &password, &options).await?;

@@ -216,7 +216,7 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
         AdminCommand::Show { file, dir } => {
             let proposal = read_proposal(&file)?;
             let mut cluster = connect(&global, canonical(dir.dir)?.as_deref()).await?;
-            let current = CurrentSettings::ask(&mut cluster).await?;
+            let current = CurrentSettings::ask(&mut cluster, &proposal).await?;
             let review = cluster.review(&proposal).await?;
             print_review(&global, &current, &review, &file);
             Ok(())
@@ -224,7 +224,7 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
         AdminCommand::Sign { file, yes, key, sign_to } => {
             let mut proposal = read_proposal(&file)?;
             let mut operator = Operator::with_key(&global, key).await?;
-            let current = CurrentSettings::ask(&mut operator.cluster).await?;
+            let current = CurrentSettings::ask(&mut operator.cluster, &proposal).await?;
             let review = operator.cluster.review(&proposal).await?;
             if review.signed_by.contains(&operator.key.public_key()) {
                 let key = operator.key.public_key();
@@ -323,7 +323,7 @@ async fn submit(global: &Global, file: &Path, dir: DirArgs) -> Result<()> {
     let proposal = read_proposal(file)?;
     let dir = canonical(dir.dir)?;
     let mut cluster = connect(global, dir.as_deref()).await?;
-    cluster.refresh_for_recovery().await?;
+    cluster.refresh_for(&proposal).await?;
     let review = cluster.review(&proposal).await?;
     let changes_nodes = match &review.proposed {
         Proposed::Descriptor(next) => next.nodes != cluster.descriptor().nodes,

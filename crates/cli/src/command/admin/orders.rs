@@ -3,6 +3,7 @@
 use anyhow::{Context, Result};
 use clap::Subcommand;
 use coffer_client::ClientError;
+use coffer_metadata_core::state::CORE_VERSION_SESSIONS;
 use coffer_model::hash::{Hash, payload_hash};
 use coffer_model::name::UserName;
 use coffer_model::order::Decision;
@@ -13,7 +14,7 @@ use serde_json::json;
 use crate::command::admin::{AdminArgs, Operator, show};
 use crate::ui::args::Global;
 use crate::ui::exit::ProposalPending;
-use crate::ui::sizes;
+use crate::ui::{output, sizes};
 
 /// `coffer order`, the previous spelling of `cluster set`, `quota set` and `user`.
 #[derive(Debug, Subcommand)]
@@ -183,12 +184,19 @@ async fn suspend(global: &Global, user: &str, suspended: bool, admin: AdminArgs)
     let name: UserName = user.parse()?;
     let mut operator = Operator::new(global, admin).await?;
     let (principal, _) = operator.cluster.look_up(&name).await?;
+    let is_upgraded = operator.cluster.refresh().await?.core_version >= CORE_VERSION_SESSIONS;
     operator.order(Decision::Suspend { principal, suspended }, Some(&name)).await?;
     operator.report_status(&if suspended {
-        format!("{name} is suspended: all sessions are revoked, the password is blocked and publications are hidden")
+        format!("{name} is suspended: all sessions are revoked and logins are blocked")
     } else {
         format!("{name} can log in again")
     });
+    if suspended && !is_upgraded {
+        output::remark(
+            "warning: until all servers are upgraded, the user's publications stay visible, and anyone who has the \
+             password may be able to change it",
+        );
+    }
     Ok(())
 }
 

@@ -9,7 +9,7 @@ use coffer_model::descriptor::{Descriptor, Member, ReplacementPolicy, StorageNod
 use coffer_model::hash::payload_hash;
 use coffer_model::id::ClusterId;
 use coffer_model::order::{Decision, Order};
-use coffer_model::proposal::{Proposed, Review};
+use coffer_model::proposal::{Proposal, Proposed, Review};
 use coffer_model::recovery::{Recovery, restore_code};
 use coffer_model::signing::PublicKey;
 use serde_json::{Value, json};
@@ -26,8 +26,14 @@ pub(super) struct CurrentSettings {
 }
 
 impl CurrentSettings {
-    pub(super) async fn ask(cluster: &mut Administration) -> Result<Self> {
-        let settings = cluster.refresh_for_recovery().await?;
+    pub(super) async fn ask(cluster: &mut Administration, proposal: &Proposal) -> Result<Self> {
+        let settings = cluster.refresh_for(proposal).await?;
+        if !settings.is_verified {
+            output::remark(
+                "warning: the gateway reports a restored member, so nobody confirms the descriptor that this proposal is \
+                 compared with",
+            );
+        }
         Ok(Self {
             cluster: cluster.cluster(),
             descriptor: cluster.descriptor().clone(),

@@ -441,7 +441,9 @@ async fn verify(console: &Console, operator: &Operator<'_>, query: EventQuery) -
         // Events written while the members are being queried can look like tampering, so report only failures that a
         // second pass confirms.
         let previous = report.faults;
-        (report, missing) = check(operator, &query).await?;
+        let (second_report, second_missing) = check(operator, &query).await?;
+        report = second_report;
+        missing.extend(second_missing);
         report.faults.retain(|fault| previous.contains(fault));
     }
     let value = json!({
@@ -498,5 +500,5 @@ async fn check(
             missing.extend(events.silent().clone());
         }
     }
-    Ok((check.finish(), missing))
+    Ok((check.finish(missing.is_empty()), missing))
 }

@@ -119,8 +119,8 @@ impl LogCheck {
         self.chain = bytes.map(|bytes| SealChain::after(Hash::from_bytes(bytes)));
     }
 
-    /// Returns the report. Call this after adding the lines of all members.
-    pub fn finish(mut self) -> LogReport {
+    /// Returns the report. Gaps in the numbering count only if the lines of all members were added.
+    pub fn finish(mut self, has_all_members: bool) -> LogReport {
         for (key @ (member, series), seals) in &self.held {
             // An unreachable or removed member's series was not read.
             let Some(since_ms) = self.complete_since_ms.get(key) else { continue };
@@ -136,7 +136,7 @@ impl LogCheck {
                 ));
             }
         }
-        for ((instance, _), ranges) in &self.numbers {
+        for ((instance, _), ranges) in self.numbers.iter().filter(|_| has_all_members) {
             let ends = ranges.values().zip(ranges.keys().skip(1));
             for (end, next) in ends {
                 self.report
@@ -231,7 +231,7 @@ mod tests {
             }
             check.end(&member_of(instance), 2, since_ms);
         }
-        check.finish()
+        check.finish(true)
     }
 
     #[test]

@@ -92,13 +92,11 @@ struct Call<'a> {
     message: Bytes,
     /// Whether this requests a page after the first, which members serve from the first page's snapshot.
     is_later_page: bool,
-    /// The member to ask first.
-    member: Option<MemberId>,
 }
 
 impl<'a> Call<'a> {
     const fn new(session: Option<&'a Credentials>, method: Method, message: Bytes) -> Self {
-        Self { session, method, message, is_later_page: false, member: None }
+        Self { session, method, message, is_later_page: false }
     }
 }
 
@@ -238,8 +236,8 @@ impl Members {
                 (ledger.latest().filter(|_| !call.is_later_page), ledger.avoided)
             };
             let since = known.as_ref().map_or(0, |known| known.head.size);
-            let avoided = avoided.filter(|_| call.method != Method::Check);
-            let member = call.member.or_else(|| self.other_than(avoided?));
+            let member =
+                avoided.filter(|_| call.method != Method::Check).and_then(|it| self.other_than(it));
             let sent = Sent::now();
             match self.exchange(&call, since, member).await? {
                 Ok(reply) => {

@@ -1,9 +1,7 @@
 //! Inquiries and acknowledgements: the signed answers on which administration and account commands rely.
 //!
-//! Members of an earlier release support neither. A caller may fall back to unsigned calls only if the members have
-//! signed that they are that old, so a gateway cannot force it.
-
-use std::collections::BTreeSet;
+//! Servers of an earlier release support neither. A caller may fall back to unsigned calls only if a majority of the members
+//! signs that the cluster is not upgraded yet, so a gateway cannot force it.
 
 use coffer_model::acknowledgement::{Acknowledged, Acknowledgement, Nonce};
 use coffer_model::answer::{ANSWER_FORMAT_INQUIRIES, Method};
@@ -19,13 +17,6 @@ use crate::transport::Credentials;
 use crate::types::error::ClientError;
 use crate::types::warning::Warning;
 
-/// The members that have signed a statement just now, by whether they answer inquiries.
-#[derive(Default)]
-struct Releases {
-    current: BTreeSet<MemberId>,
-    earlier: BTreeSet<MemberId>,
-}
-
 impl Members {
     /// Makes an inquiry and cross-checks the answer. `None` if the cluster is of an earlier release.
     pub(crate) async fn inquire(
@@ -36,19 +27,9 @@ impl Members {
         let is_repeatable = !matches!(subject, Some(Subject::Waiting(_)));
         let _guard = is_repeatable.then(|| self.guard());
         let message = encode_message(&pb::InquiryRequest { subject });
-        let call = |member| Call { member, ..Call::new(session, Method::Inquire, message.clone()) };
-        let reply = match self.ask(call(None)).await {
+        let reply = match self.ask(Call::new(session, Method::Inquire, message)).await {
             // A server of an earlier release rejects the method without a signature.
-            Err(ClientError::Unavailable { .. }) => {
-                let releases = self.releases().await;
-                if self.is_majority(&releases.earlier) {
-                    Warning::EarlierRelease.raise();
-                    return Ok(None);
-                }
-                self.ask(call(releases.current.first().copied())).await.map_err(|error| {
-                    error.with_advice("if a gateway is of an earlier release, upgrade it first")
-                })?
-            }
+            Err(ClientError::Unavailable { .. }) if self.awaits_upgrade().await => None,
             reply => reply?,
         };
         let Some(reply) = reply else { return Ok(None) };
@@ -75,31 +56,20 @@ impl Members {
             {
                 return Ok(());
             }
-        } else if !self.probe().await? {
+        } else if !self.probe().await? || self.awaits_upgrade().await {
             return Ok(());
-        } else {
-            let Releases { earlier, .. } = self.releases().await;
-            if from.map_or(self.is_majority(&earlier), |member| earlier.contains(&member)) {
-                Warning::EarlierRelease.raise();
-                return Ok(());
-            }
         }
-        Err(ClientError::tampered(
-            "no metadata member has signed the response (is a server of an earlier release?)",
-        ))
+        Err(ClientError::tampered("no metadata member has signed the response"))
     }
 
-    async fn releases(&self) -> Releases {
-        let mut releases = Releases::default();
-        for reply in self.ask_members(None, &[], CHECK_TIMEOUT, true).await {
-            let is_current = reply.signed.format >= ANSWER_FORMAT_INQUIRIES;
-            if is_current { &mut releases.current } else { &mut releases.earlier }
-                .insert(reply.signed.member);
+    /// Whether a majority of the members signs that not all servers support inquiries yet. Warns if so.
+    async fn awaits_upgrade(&self) -> bool {
+        let mut replies = self.ask_members(None, &[], CHECK_TIMEOUT, true).await;
+        replies.retain(|reply| reply.signed.format < ANSWER_FORMAT_INQUIRIES);
+        let is_majority = 2 * replies.len() > self.descriptors.get().members.len();
+        if is_majority {
+            Warning::EarlierRelease.raise();
         }
-        releases
-    }
-
-    fn is_majority(&self, members: &BTreeSet<MemberId>) -> bool {
-        2 * members.len() > self.descriptors.get().members.len()
+        is_majority
     }
 }

@@ -34,7 +34,8 @@ pub(super) enum Fault {
     LoseReply,
     /// Drops a change, and answers it and the unsigned queries with their last honest replies.
     Replay,
-    /// Looks up another user, invents waiting servers, hides previous layouts and withholds audit events.
+    /// Looks up another user, invents waiting servers, hides previous layouts, withholds audit events and alters a new
+    /// password's credential ID.
     AlterLookup,
     /// Drops a change, but shows a dropped descriptor as the current one and a dropped order as applied.
     Reflect,
@@ -143,6 +144,11 @@ impl LyingGateway {
                     status.former_layouts = 0;
                     status.waiting_nodes.push(impostor("07".repeat(16)));
                     status.waiting_members.push(impostor("07".repeat(8)));
+                })
+            }
+            (Fault::AlterLookup, "StartRegistration") => {
+                alter(reply, |response: &mut pb::StartRegistrationResponse| {
+                    response.credential = vec![7; 16].into();
                 })
             }
             (Fault::AlterLookup, "ListEvents") => {
