@@ -433,7 +433,7 @@ fn cluster_is_rebuilt_from_bucket() {
     assert_eq!(machines.kept_files(), ["secret"]);
     machines.interrupt(&confirmed, "reading the backup");
     // Until it is signed, a restore of another state can be replaced.
-    machines.fails(&format!("{confirmed} --until 0s --wait 0s"), 9, "repeat the command");
+    machines.fails(&format!("{confirmed} --until 1s --wait 0s"), 9, "repeat the command");
     assert!(machines.interrupt(&confirmed, "waiting for").contains("reading the backup"));
     for name in ["r", "s", "t"] {
         fs::rename(machines.dir().join(name), machines.home(name)).unwrap();
@@ -441,7 +441,7 @@ fn cluster_is_rebuilt_from_bucket() {
     }
     machines.interrupt(&restore, "earlier histories");
     machines.fails(&restore, 16, "signed by 1 of 2");
-    machines.fails(&format!("{confirmed} --until 0s"), 11, "already signed");
+    machines.fails(&format!("{confirmed} --until 1s"), 11, "already signed");
     let proposal = machines.kept_files().into_iter().find(|it| it.ends_with(".proposal")).unwrap();
     machines.ok("admin", &format!("admin sign cluster/{proposal} --admin-key other-admin --yes"));
     machines.interrupt(&restore, "the recovery is accepted");
