@@ -89,7 +89,7 @@ impl<'a, S: Source> Packs<'a, S> {
         }
         series.checked_in = tip.set;
         self.series = Some(series);
-        if self.repair.gaps.is_empty() && self.repair.updated <= Some(check.began) {
+        if self.repair.gaps.is_empty() && self.repair.updated < Some(check.began) {
             self.repair = self.plan_repair(series, tip, &check.catalog).await?;
         }
         while let Some(&(after, until)) = self.repair.gaps.last() {

@@ -60,7 +60,7 @@ impl<'a, S: Source> Sets<'a, S> {
         let newest = catalog.sets.last_key_value().filter(|(id, _)| **id >= self.newest);
         let Some((&id, set)) = newest else { return self.append(0).await };
         let is_broken = || catalog.break_in(id).is_some() || set.spans().any(Span::is_damaged);
-        if self.resumed.is_some_and(|resumed| check.began < resumed || !is_broken()) {
+        if self.resumed.is_some_and(|resumed| check.began <= resumed || !is_broken()) {
             return self.append(0).await;
         }
         self.newest = id;
