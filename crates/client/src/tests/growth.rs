@@ -88,7 +88,7 @@ async fn documented_growth_matches_operations() {
         cluster.login(user, &StateDir::in_memory()).await;
     };
     meter.measure("Log in", log_in).await;
-    meter.measure("Clock tick, with three members", async |_| cluster.pass(1)).await;
+    meter.measure("Clock tick, with one member", async |_| cluster.pass(1)).await;
     ada.request_purge(&user.unlock(), &path("/ada"), PurgeParts::selected(true, false))
         .await
         .unwrap();

@@ -83,7 +83,8 @@ fn users(peers: &str) -> Vec<String> {
 /// that expires meanwhile is denied at the next read.
 #[test]
 fn idle_cluster_logs_no_ticks_and_expires_shares() {
-    let cluster = Cluster::start().unwrap();
+    // Nodes notice purged chunks when they compare their store with the metadata.
+    let cluster = Cluster::start_with_env(0, &[("COFFER_STORAGE__COMPARE_EVERY", "1s")]).unwrap();
     let run = |user, line: &str| cluster.coffer(user, &line.split(' ').collect::<Vec<_>>());
     for user in ["alice", "bob"] {
         cluster.coffer(user, &["register", user]).unwrap();
