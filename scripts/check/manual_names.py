@@ -26,6 +26,7 @@ FOREIGN = {
     "--read-only",
     "--values",
     "backup.key",
+    "AWS_CHECKSUM_ALGORITHM",
     "HTTPS_PROXY",
     "OTEL_EXPORTER_OTLP_HEADERS",
     "OTEL_RESOURCE_ATTRIBUTES",

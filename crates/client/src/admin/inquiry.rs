@@ -1,6 +1,8 @@
 //! What an administrator knows of the cluster. Everything that is signed or reported as done rests on these answers,
 //! which a member signs and the others confirm.
 
+use std::time::{Duration, Instant};
+
 use coffer_model::descriptor::{Descriptor, SignedDescriptor};
 use coffer_model::encoding::decode;
 use coffer_model::id::{InodeId, PrincipalId};
@@ -18,6 +20,9 @@ use crate::transport::Transport;
 use crate::transport::pinning::{Pinned, fetch_successors};
 use crate::types::error::ClientError;
 use crate::util::boxed;
+
+/// How long a command waits for signed answers, which a new cluster gives only a moment after it starts to serve.
+const SIGNING_WAIT: Duration = Duration::from_secs(10);
 
 /// The settings with which a proposal is compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,7 +145,13 @@ impl Administration {
         &self,
         subject: Option<Subject>,
     ) -> Result<pb::InquiryResponse, ClientError> {
-        let answered = self.members.inquire(None, subject.clone()).await;
+        let deadline = Instant::now() + SIGNING_WAIT;
+        let answered = loop {
+            match self.members.inquire(None, subject.clone()).await {
+                Err(error) if is_unsigned(&error) && Instant::now() < deadline => {}
+                answered => break answered,
+            }
+        };
         let saved = self.members.sync_file(true);
         match answered.map_err(explain)? {
             Some(response) => saved.map(|()| response),
@@ -200,12 +211,16 @@ fn response_of(status: pb::GetStatusResponse) -> pb::InquiryResponse {
     }
 }
 
+fn is_unsigned(error: &ClientError) -> bool {
+    matches!(error, ClientError::Tampered { what } if what == SIGNATURES_REQUIRED)
+}
+
 fn explain(error: ClientError) -> ClientError {
     match &error {
         ClientError::RolledBack { .. } => error.with_advice(
             "suspensions and other settings may be undone, and `coffer proof dismiss --administration` accepts that",
         ),
-        ClientError::Tampered { what } if what == SIGNATURES_REQUIRED => error
+        _ if is_unsigned(&error) => error
             .with_advice("if you know that the cluster does not sign yet, pass --allow-unsigned"),
         _ => error,
     }
