@@ -161,17 +161,17 @@ impl<'a, S: Source> Packs<'a, S> {
                 })
             };
             // A pack that has been rewritten leaves no gap, but earlier sets still need it.
-            let is_needed = packs.iter().any(|other| {
-                other.is_intact()
-                    && other.after < pack.until
-                    && pack.after < other.until
-                    && oldest_set.is_some_and(|set| set < other.written_ms)
-            });
+            let overlaps =
+                |it: &&Span| it.is_intact() && it.after < pack.until && pack.after < it.until;
+            let mut replacements = packs.iter().filter(overlaps);
+            let is_needed =
+                replacements.clone().any(|it| oldest_set.is_some_and(|set| set < it.written_ms));
             if is_needed && !has_loss() {
                 self.record_loss(series.id, (pack.after, pack.until), tip.point).await?;
             }
-            // The readable part of a damaged pack may have the only copy of a purged chunk.
-            damaged_packs.extend((!has_loss()).then(|| pack.file.location.clone()));
+            // The readable part of a damaged pack may have the only copy of a purged or lost chunk.
+            let is_replaced = !has_loss() && replacements.all(|it| it.missing == 0);
+            damaged_packs.extend(is_replaced.then(|| pack.file.location.clone()));
         }
         Ok(Repair { gaps, damaged_packs, updated: Some(Instant::now()) })
     }
@@ -207,6 +207,10 @@ impl<'a, S: Source> Packs<'a, S> {
     ) -> Result<u64, BackupError> {
         let fetched = self.fetch(point, after, until, PACK_BYTES).await?;
         self.write(series, after, &fetched, point).await?;
+        if fetched.missing > 0 {
+            // The readable part of a damaged pack may have a chunk that the nodes have lost.
+            self.repair.damaged_packs.clear();
+        }
         Ok(fetched.until)
     }
 

@@ -138,16 +138,19 @@ impl Selection<'_> {
             is_verified: depth == Depth::Whole,
             ..ChunkPlan::default()
         };
+        let mut problems = BTreeSet::new();
         if depth == Depth::Ends {
-            inspector.inspect(catalog.packs_mut(own_series), depth, None).await?;
+            // The metadata can be restored although the packs are archived or unreadable.
+            let inspected = inspector.inspect(catalog.packs_mut(own_series), depth, None).await;
+            problems.extend(inspected.err().map(|error| error.to_string()));
         }
         let mut packs: Vec<(u64, &mut Span)> = Vec::new();
-        for (&series, spans) in &mut catalog.series {
+        for (&series, spans) in catalog.series.iter_mut().filter(|_| problems.is_empty()) {
             packs.extend(spans.iter_mut().map(|pack| (series, pack)));
         }
         packs.sort_by_key(|(_, pack)| Reverse(pack.written_ms));
         let (mut after, mut missing_bytes) = (0, 0);
-        let (mut files, mut problems) = (BTreeSet::new(), BTreeSet::new());
+        let mut files = BTreeSet::new();
         loop {
             let rows = feed(after, ROWS_PER_PAGE)?;
             let Some((last, _)) = rows.last() else { break };
@@ -166,7 +169,11 @@ impl Selection<'_> {
                 }
                 let header = search(inspector, pack, key, &mut wanted).await;
                 unreadable_packs.extend(header.as_ref().err().map(|it| (pack.clone(), it.clone())));
-                if !matches!(header, Err(BackupError::WrongKey { .. })) {
+                let is_tolerated = match &header {
+                    Err(BackupError::Storage { .. }) => depth == Depth::Ends,
+                    other => matches!(other, Err(BackupError::WrongKey { .. })),
+                };
+                if !is_tolerated {
                     pack.record(Depth::Whole, header)?;
                 }
             }

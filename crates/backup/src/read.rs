@@ -57,6 +57,10 @@ pub struct Contents {
 }
 
 impl Backup {
+    pub fn has_packs(&self) -> bool {
+        !self.catalog.series.is_empty()
+    }
+
     /// Lists a backup. With the `secret`, every file that is read is authenticated.
     pub async fn open(
         destination: Destination,

@@ -43,6 +43,7 @@ pub(crate) async fn restore_to(
     }
     cluster.refresh().await?;
     let (mut uploaded, mut after, mut wrong_key) = (Uploaded::default(), 0, None);
+    let mut has_opened_pack = false;
     while after < u64::MAX {
         let list = cluster.chunks(None, after, u64::MAX).await?;
         let rows = list.chunks.iter().map(|row| id_of(row).map(|chunk| (row.position, chunk)));
@@ -63,11 +64,18 @@ pub(crate) async fn restore_to(
                 ) => {
                     tracing::warn!(%error, "skipping the rest of a pack")
                 }
-                uploaded => uploaded?,
+                result => {
+                    result?;
+                    has_opened_pack = true;
+                }
             }
         }
         if let Some(error) = wrong_key.take().filter(|_| !wanted.chunks.is_empty()) {
-            return Err(error);
+            if !has_opened_pack {
+                return Err(error);
+            }
+            // Packs from before a change of keys must not keep the other chunks from being restored.
+            tracing::warn!(%error, "another backup key may restore more chunks");
         }
         // The remaining chunks may have been written after the backup: look for them on the nodes.
         let mut nodes = cluster.nodes(&cluster.chunks(None, 0, 0).await?)?;

@@ -145,6 +145,7 @@ impl RestoreArgs {
             "revision": recovery.common,
             "time_ms": recovery.time_ms(),
             "retention_ms": progress.state.retention_ms,
+            "plan": progress.state.plan,
             "gateways": gateways,
             "lost_chunks": lost_chunks,
         });

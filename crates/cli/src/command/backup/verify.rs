@@ -129,10 +129,11 @@ impl VerifyArgs {
 
     /// Chunks that were not copied yet count only in a rehearsal, and only if no backup process is about to copy them.
     fn lacks_chunks(&self, plan: &RestorePlan, contents: &Contents) -> Option<anyhow::Error> {
-        let is_behind_allowed = self.dir.is_none() || contents.is_being_written;
+        let is_behind_allowed =
+            self.dir.is_none() || contents.is_being_written && plan.chunks.has_packs;
         let excused = if is_behind_allowed { plan.chunks.uncopied_chunks } else { 0 };
         let missing_chunks = plan.chunks.missing_chunks;
-        (plan.chunks.has_packs && missing_chunks > excused).then(|| {
+        (missing_chunks > excused).then(|| {
             anyhow!(
                 "the backup lacks {missing_chunks} chunks that revision {} needs",
                 plan.state.revision

@@ -78,6 +78,8 @@ pub(crate) struct RestoredState {
     pub(crate) nonce: [u8; 16],
     pub(crate) retention_ms: u64,
     pub(crate) needed_chunks: u64,
+    /// The restore plan, for the final report.
+    pub(crate) plan: serde_json::Value,
 }
 
 /// The contents of `restore.json`.

@@ -110,6 +110,7 @@ impl RestoreArgs {
             nonce: restored.recovery.nonce(),
             retention_ms: restored.summary.retention_ms,
             needed_chunks: plan.chunks.needed_chunks,
+            plan: json!(plan),
         };
         let (source, selection) = (self.source.clone(), self.selection());
         let mut progress =
@@ -127,7 +128,9 @@ impl RestoreArgs {
         let mut target = Target { until: Until::Chunks, set: self.set };
         if let Some(text) = &self.until {
             target.until = until(text).map_err(|why| anyhow!(why))?;
-        } else if matches!(backup.select(key, target).await, Err(BackupError::NotFound(_))) {
+        } else if !backup.has_packs()
+            || matches!(backup.select(key, target).await, Err(BackupError::NotFound(_)))
+        {
             // No state has all its chunks. The plan says which are missing from the latest.
             target.until = Until::End;
         }
