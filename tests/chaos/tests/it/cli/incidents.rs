@@ -45,7 +45,7 @@ fn runbook_secures_an_account_against_a_password_thief() {
     expect(0, "thief", "login ann");
     expect(0, "thief", "cat /ann/decoy");
     expect(0, "thief", "put stolen /ann/malware");
-    expect(0, "thief", "publish /ann/malware");
+    expect(0, "thief", "publish --yes /ann/malware");
     assert!(expect(0, "bob", "search malware").contains("/ann/public/malware"));
     expect(0, "bob", "cat /ann/public/malware");
     assert!(expect(15, "ann", "doctor --quiet").contains("coffer alerts"));
