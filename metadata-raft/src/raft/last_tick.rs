@@ -1,6 +1,6 @@
 //! The age of log time, as known from the last tick that this member proposed and applied.
 //!
-//! Every tick stays in the operation log for good, so the leader proposes one only when a caller needs it.
+//! Every tick stays in the operation log permanently, so the leader proposes one only when a caller needs it.
 
 use std::time::Duration;
 
